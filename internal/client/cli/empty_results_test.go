@@ -52,6 +52,32 @@ func TestEmptyResult_AddsNoColumnsToFolder(t *testing.T) {
 	w.want(w.run("", "run", "SELECT count(*) n, sum(v) s FROM input", "one.parquet", "--output-format", "csv"), 0, "n,s\n0,\n")
 }
 
+func TestEmptyInput_AggregateStoresNoGuessedTypes(t *testing.T) {
+	w := newEmptyInputWorkspace(t)
+	w.writeFile("real.csv", "k,v\na,1.5\n")
+	for _, format := range []string{"parquet", "delta"} {
+		store := func(folder, value string, input ...string) []string {
+			query := "SELECT 'all' AS tag, count(*) n, " + value + " m FROM input"
+			return append([]string{"run", query, "-o", folder + format + "/", "--append", "--output-format", format}, input...)
+		}
+		w.want(w.run("", store("a", "sum(v)", "blank.csv")...), 1, "", "type of m", "--types")
+		w.want(w.run("", store("a", "coalesce(sum(v), 0)", "done")...), 1, "", "type of m", "--types")
+		w.want(w.run("", store("a", "max(v)", "header.csv")...), 1, "", "type of m", "--types")
+
+		// The advice works, and it isn't needed once the output has types.
+		w.want(w.run("", store("a", "max(v)", "header.csv", "--types", "v DOUBLE")...), 0, "")
+		w.want(w.run("", store("a", "max(v)", "real.csv")...), 0, "")
+		w.want(w.run("", store("a", "sum(v)", "blank.csv")...), 0, "")
+		w.want(w.run("", "run", "SELECT count(*) n, sum(m) m FROM input", "a"+format, "--output-format", "csv"), 0, "n,m\n3,1.5\n")
+
+		// The type of a count doesn't depend on the input.
+		w.want(w.run("", store("b", "count(v)", "blank.csv")...), 0, "")
+		w.want(w.run("", store("c", "count(v)", "header.csv")...), 0, "")
+	}
+	w.want(w.run("", "run", "FROM input", "header.csv", "-o", "new", "--output-format", "delta"), 1, "", "type of k, v", "--types")
+	w.want(w.run("", "run", "SELECT 1 p, sum(v) m FROM input", "done", "-o", "p.parquet/", "--partition-by", "p"), 1, "", "type of m")
+}
+
 func TestEmptyInput_QueryMayNameAnyColumn(t *testing.T) {
 	w := newEmptyInputWorkspace(t)
 	for _, input := range []string{"header.csv", "blank.csv", "blank.json", "array.json", "done"} {
@@ -111,5 +137,19 @@ func TestStream_WaitsForValuesOfNamedColumns(t *testing.T) {
 			}
 			awaitLine(stdout, "10")
 		})
+	}
+}
+
+func TestUpload_SendsEmptyResultAsNoRows(t *testing.T) {
+	c := newEmptyInputWorkspace(t).startCluster()
+	c.startWorker("w1")
+	const count = "SELECT count(*) n FROM input"
+	for want, args := range map[string][]string{
+		"n\n0\n":     {"--sql", count, "done"},
+		"n,s\n0,\n":  {"--sql", "SELECT count(*) n, sum(v) s FROM input", "done", "--format", "parquet"},
+		"k,v\na,1\n": {"--sql", "FROM input WHERE k NOT IN (FROM t)", "mon.csv", "--table", "t=done", "--table-option", "t.types=k VARCHAR"},
+	} {
+		id := c.submit(append(args, "--upload", "--output-format", "csv")...)
+		c.want(c.runClient("result", "-q", id), 0, want)
 	}
 }

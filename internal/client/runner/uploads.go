@@ -191,15 +191,11 @@ func (r *jobRun) collectUploads(ctx context.Context, spec *pb.JobSpec, extraPath
 		if err != nil {
 			return nil, invalidRequestf("%v", err)
 		}
-		if len(inputs) == 0 { // the workers would look for the folder themselves
-			return nil, invalidRequestf("%s holds an empty result, so --upload has no file to send: skip this job, or use a folder that "+
-				"the workers can read", local.GetFiles()[0])
-		}
 		if err := u.pinInputPrefixes(ctx, spec, inputs, listing); err != nil {
 			return nil, invalidRequestf("%v", err)
 		}
-		for _, f := range inputs {
-			u.add(u.fragmentToUpload(f))
+		for _, file := range u.listingToUploads(local, inputs) {
+			u.add(file)
 		}
 	}
 
@@ -294,6 +290,26 @@ func (u *uploadList) pinInputPrefixes(ctx context.Context, spec *pb.JobSpec, fil
 	return infer.PinPrefixes(ctx, &u.prefixes, spec.GetSource(), files, o)
 }
 
+// listingToUploads returns the uploads for the files of a source that was listed successfully. If there are none, the
+// source's folders hold empty results, which one _SUCCESS file represents.
+func (u *uploadList) listingToUploads(src *pb.Source, files []*workpb.Fragment) (list []*pb.Upload) {
+	for _, f := range files {
+		list = append(list, u.fragmentToUpload(f))
+	}
+	if len(list) > 0 || len(src.GetFiles()) == 0 {
+		return list
+	}
+
+	path := filepath.Join(absolutePath(u.workDir, absolutePath(src.GetFolder(), src.GetFiles()[0])), source.SuccessFileName)
+	info, err := os.Stat(path)
+	if err != nil { // the workers report that the folder is missing
+		return nil
+	}
+	return []*pb.Upload{{
+		Path: path, Name: source.EmptyResultUploadName, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(),
+	}}
+}
+
 func (u *uploadList) fragmentToUpload(f *workpb.Fragment) *pb.Upload {
 	file := &pb.Upload{Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos()}
 	if f.GetSection() != nil {
@@ -335,8 +351,10 @@ func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, list
 			return invalidRequestf("the table %s: %v", table.GetName(), err)
 		}
 
-		for _, f := range files {
-			file := u.fragmentToUpload(f)
+		if err != nil {
+			continue
+		}
+		for _, file := range u.listingToUploads(withoutURLs(table.GetSource()), files) {
 			file.Table = true
 			file.TableName = table.GetName()
 			u.add(file)

@@ -49,6 +49,8 @@ type EncoderOptions struct {
 	ExistingFiles *workpb.ExistingFiles
 	// OmitIfEmpty makes Encode write nothing, not even a header or a schema, if there are no records.
 	OmitIfEmpty bool
+	// RefuseUntypedColumns makes the encoder refuse rows whose types may be made up. See untypedColumnGuard.
+	RefuseUntypedColumns bool
 	// StoredPartitionColumns is the number of partition columns, from the first, that are stored in the files too.
 	StoredPartitionColumns int
 	// UseArrowFileFormat selects the Arrow IPC file format instead of the stream format.
@@ -68,14 +70,15 @@ type EncoderOptions struct {
 // OptionsForStep returns the encoder options of a step. The encoder reports its notes to onNote, which may be nil.
 func OptionsForStep(step *workpb.EncodeStep, onNote func(*pb.Note)) EncoderOptions {
 	return EncoderOptions{
-		WriteHeader:        step.GetHeader(),
-		Delimiter:          byte(step.GetDelimiter()),
-		Escape:             byte(step.GetEscape()),
-		UseArrowFileFormat: step.GetArrowFile(),
-		Parquet:            step.GetParquet(),
-		ExistingFiles:      step.GetExisting(),
-		OmitIfEmpty:        step.GetOmitIfEmpty(),
-		OnNote:             onNote,
+		WriteHeader:          step.GetHeader(),
+		Delimiter:            byte(step.GetDelimiter()),
+		Escape:               byte(step.GetEscape()),
+		UseArrowFileFormat:   step.GetArrowFile(),
+		Parquet:              step.GetParquet(),
+		ExistingFiles:        step.GetExisting(),
+		OmitIfEmpty:          step.GetOmitIfEmpty(),
+		RefuseUntypedColumns: step.GetRefuseUntypedColumns(),
+		OnNote:               onNote,
 	}
 }
 
@@ -128,10 +131,41 @@ func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions
 		e, err := NewEncoder(f, w, ToArrowSchema([]*workpb.Column{PlaceholderColumn}), o)
 		return emptyFileEncoder{e}, err
 	}
-	if encode := codecsByFormat[f].NewEncoder; encode != nil {
-		return encode(w, schema, o)
+
+	encode := codecsByFormat[f].NewEncoder
+	if encode == nil {
+		return nil, processor.Fatal("records can't be written as %s", f)
 	}
-	return nil, processor.Fatal("records can't be written as %s", f)
+	e, err := encode(w, schema, o)
+	if err == nil && o.RefuseUntypedColumns {
+		e = untypedColumnGuard{e}
+	}
+	return e, err
+}
+
+// untypedColumnGuard refuses rows that were computed from an input without values, if a column's type is made up. Such
+// a column is either all NULL, or a HUGEINT, which is the type that DuckDB gives to coalesce(sum(v), 0) for an untyped v.
+type untypedColumnGuard struct{ Encoder }
+
+func (g untypedColumnGuard) Write(batch arrow.RecordBatch) error {
+	var untyped []string
+	for i, field := range batch.Schema().Fields() {
+		isAllNull := batch.Column(i).NullN() == batch.Column(i).Len()
+		isHugeInt := arrow.TypeEqual(field.Type, &arrow.Decimal128Type{Precision: 38})
+		if batch.NumRows() > 0 && (isAllNull || isHugeInt) {
+			untyped = append(untyped, field.Name)
+		}
+	}
+	if len(untyped) > 0 {
+		return UntypedColumnsError(untyped)
+	}
+	return g.Encoder.Write(batch)
+}
+
+// UntypedColumnsError refuses to create a folder or table with result columns whose types no value has shown.
+func UntypedColumnsError(names []string) error {
+	return processor.Fatal("the input has no values, so the output would store a guess for the type of %s, which later values must fit: "+
+		"declare the input's columns, as in --types 'id BIGINT, price DOUBLE'", note.JoinTruncated(names))
 }
 
 func openCSVEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -21,6 +22,7 @@ import (
 //   - A finite job's query treats such columns as unknown, like the undeclared results of a function. When the query
 //     runs, it gets an empty table with untyped columns for all the names that it uses.
 //   - An empty result adds no file to a folder, if the file would store the guesses.
+//   - A job fails if its rows, or a new table, would store the guesses.
 //   - A stream waits for values before it is planned, because its types can't change later.
 
 // mayForgetSourceColumns reports whether the source has no values, so that queries can do without its inferred columns.
@@ -78,6 +80,42 @@ func (b *stageBuilder) mayHaveMadeUpSchema(file pb.Format) bool {
 	return b.source.inferred.HasOnlyPlaceholderColumn() && slices.ContainsFunc(columns, func(c *workpb.Column) bool {
 		return c.GetName() == b.plan.GetColumns()[0].GetName()
 	})
+}
+
+// refuseMadeUpTypes keeps a source without values from fixing the types of a new folder or table, as the one row of
+// `SELECT max(v)` would. A table stores its types even without rows. For a folder, and for columns that are unknown
+// until the job runs, the encoder decides when it sees a row.
+func (b *stageBuilder) refuseMadeUpTypes(ctx context.Context) error {
+	encoding := b.plan.GetFileEncoding()
+	storesTypes := formats.Lookup(encoding.GetFormat()).SchemaSource == formats.StoredSchema
+	if !storesTypes || encoding.GetExisting() != nil || b.spec.GetSink().GetFiles().GetSingle() || !b.mayForgetSourceColumns() {
+		return nil
+	}
+
+	in := b.source.inferred
+	if len(b.lastOutput.columns) == 0 {
+		encoding.RefuseUntypedColumns = in.HasOnlyPlaceholderColumn() || slices.ContainsFunc(b.source.columns, in.IsEmptyInSample)
+		return nil
+	}
+
+	var untyped []string
+	for _, result := range b.lastOutput.columns {
+		if !strings.Contains(result.GetType(), "VARCHAR") {
+			continue
+		}
+		feedsResult := b.newLineageFilter(ctx, []string{result.GetName()})
+		for i, c := range b.source.columns {
+			if in.IsEmptyInSample(c) && len(feedsResult(i, []string{c.GetName()})) > 0 {
+				untyped = append(untyped, result.GetName())
+				break
+			}
+		}
+	}
+	if len(untyped) > 0 && b.plan.GetOutputTable() != nil {
+		return format.UntypedColumnsError(untyped)
+	}
+	encoding.RefuseUntypedColumns = len(untyped) > 0
+	return nil
 }
 
 // ColumnsWithoutValuesFunc returns the columns for which a stream needs more than the given sample. It returns nil if

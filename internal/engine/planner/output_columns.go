@@ -48,9 +48,8 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 
 	files.FillExistingSchema(ctx, step)
 	b.adoptStorageVariants(files, step.GetExisting())
-	// Skip the check if the input is an empty CSV, because its columns are only placeholders.
-	isBlankCSV := b.source.inferred.IsBlankCSV()
-	if len(b.lastOutput.columns) == 0 || isBlankCSV {
+	// Skip the check if the result's columns are unknown, or may come from a placeholder.
+	if len(b.lastOutput.columns) == 0 || b.source.inferred.HasOnlyPlaceholderColumn() {
 		return nil
 	}
 

@@ -100,13 +100,13 @@ func (b *stageBuilder) planOutputTable(ctx context.Context) (err error) {
 	}
 
 	name := sinkSpec.GetFiles().GetFolder()
-	switch isBlankCSV := b.source.inferred.IsBlankCSV(); {
+	switch {
 	case b.plan.GetBookmark().GetReplacesResult() && location.IsCatalogTable(name):
 		return processor.Fatal("each run's totals replace the earlier ones, but Millrace only appends to Iceberg tables: write them to a Delta table")
 	case len(b.lastOutput.columns) == 0 && planned.GetId() == "" && b.spec.GetFollow() != nil:
 		return errStreamNeedsColumns("a stream creates the table " + name + " before it has results, so it needs the last stage's columns")
 	// The result's columns aren't known yet, so the batches check them when they write.
-	case len(b.lastOutput.columns) == 0, isBlankCSV && planned.GetId() != "":
+	case len(b.lastOutput.columns) == 0, b.source.inferred.HasOnlyPlaceholderColumn() && planned.GetId() != "":
 		return nil
 	}
 

@@ -60,6 +60,9 @@ func (b *stageBuilder) addSink(ctx context.Context) error {
 
 	b.plan.ResultColumns = b.lastOutput.columns
 	b.plan.ResultFormat = want
+	if err := b.refuseMadeUpTypes(ctx); err != nil {
+		return err
+	}
 	switch {
 	// No encoding step is needed, because a table's sink converts and encodes the records itself.
 	case b.plan.GetOutputTable() != nil:

@@ -198,11 +198,18 @@ func (o Options) checkFileCountLimit(list []*workpb.Fragment) error {
 
 func uploadedFragments(files *uploads.JobFiles) (list []*workpb.Fragment) {
 	for _, file := range files.Inputs() {
+		if filepath.Base(file.GetPath()) == SuccessFileName && file.GetName() == EmptyResultUploadName {
+			continue
+		}
 		list = append(list, &workpb.Fragment{Path: file.GetPath(), Name: file.GetName()})
 		setFileStats(list[len(list)-1], uploads.FileInfo(file))
 	}
 	return list
 }
+
+// EmptyResultUploadName is the name under which a client uploads the _SUCCESS file of a folder without data files. The
+// upload keeps the workers from looking for the folder themselves, and is not listed as an input.
+const EmptyResultUploadName = "(empty result)"
 
 // countLeadingInScope returns how many consecutive fragments at the start of the list match the source's paths.
 func countLeadingInScope(src *pb.Source, fragments []*workpb.Fragment) (n int) {

@@ -6251,9 +6251,11 @@ type EncodeStep struct {
 	// The files that the records must fit. Absent if the job adds to none, or passes text on unchanged.
 	Existing *ExistingFiles `protobuf:"bytes,8,opt,name=existing,proto3" json:"existing,omitempty"`
 	// Write nothing if there are no records, because the file would contain made-up columns or types.
-	OmitIfEmpty   bool `protobuf:"varint,9,opt,name=omit_if_empty,json=omitIfEmpty,proto3" json:"omit_if_empty,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	OmitIfEmpty bool `protobuf:"varint,9,opt,name=omit_if_empty,json=omitIfEmpty,proto3" json:"omit_if_empty,omitempty"`
+	// The job's input has no values, so refuse records with a column whose type may be made up.
+	RefuseUntypedColumns bool `protobuf:"varint,10,opt,name=refuse_untyped_columns,json=refuseUntypedColumns,proto3" json:"refuse_untyped_columns,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *EncodeStep) Reset() {
@@ -6345,6 +6347,13 @@ func (x *EncodeStep) GetExisting() *ExistingFiles {
 func (x *EncodeStep) GetOmitIfEmpty() bool {
 	if x != nil {
 		return x.OmitIfEmpty
+	}
+	return false
+}
+
+func (x *EncodeStep) GetRefuseUntypedColumns() bool {
+	if x != nil {
+		return x.RefuseUntypedColumns
 	}
 	return false
 }
@@ -6939,7 +6948,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\aprogram\x18\x02 \x01(\bR\aprogram\x12\x18\n" +
 	"\amembers\x18\x03 \x03(\tR\amembers\"\x1e\n" +
 	"\bPairStep\x12\x12\n" +
-	"\x04join\x18\x01 \x01(\bR\x04join\"\xe1\x02\n" +
+	"\x04join\x18\x01 \x01(\bR\x04join\"\x97\x03\n" +
 	"\n" +
 	"EncodeStep\x12+\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12\x16\n" +
@@ -6951,7 +6960,9 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"arrow_file\x18\a \x01(\bR\tarrowFile\x12;\n" +
 	"\bexisting\x18\b \x01(\v2\x1f.millrace.work.v1.ExistingFilesR\bexisting\x12\"\n" +
-	"\romit_if_empty\x18\t \x01(\bR\vomitIfEmpty\"\xd1\x01\n" +
+	"\romit_if_empty\x18\t \x01(\bR\vomitIfEmpty\x124\n" +
+	"\x16refuse_untyped_columns\x18\n" +
+	" \x01(\bR\x14refuseUntypedColumns\"\xd1\x01\n" +
 	"\rExistingFiles\x122\n" +
 	"\acolumns\x18\x01 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x128\n" +
 	"\n" +

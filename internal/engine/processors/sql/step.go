@@ -187,6 +187,8 @@ func (r *queryRun) runOverEmptyInput(ctx context.Context, knownNames []string) e
 			named = append(named, format.PlaceholderColumn)
 		case name != "" && format.FindColumn(r.inferredInputColumns, name) == nil:
 			named = append(named, &workpb.Column{Name: name, Type: NullType})
+		case len(r.resultColumns) > 0 && !strings.Contains(err.Error(), "Binder Error"): // e.g., the next step has failed
+			return err
 		default:
 			return processor.Fatal("the query's input has no records, so its columns are unknown: declare them, as in --types 'id BIGINT' "+
 				"for files, or --columns 'id BIGINT' for a program or function. %s", strings.TrimSpace(err.Error()))

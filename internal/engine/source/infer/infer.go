@@ -325,11 +325,6 @@ func (in *Input) UnreadableArchive() *source.UnsupportedArchive {
 // IsFullySampled reports whether the sample that gave the columns is the whole input.
 func (in *Input) IsFullySampled() bool { return in.isFullySampled }
 
-// IsBlankCSV reports whether the input is CSV without a line, so that its columns are only placeholders.
-func (in *Input) IsBlankCSV() bool {
-	return in.plan.GetFormat() == pb.Format_FORMAT_CSV && len(in.detectedColumns) == 0
-}
-
 // HasNoFiles reports whether the listing is empty, as it is for a folder that holds an empty result.
 func (in *Input) HasNoFiles() bool { return in.hasNoFiles }
 

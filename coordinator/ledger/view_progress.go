@@ -107,7 +107,8 @@ func (l *Ledger) estimatePositionsProcessed(lease *lease) float64 {
 // recordPlanningNotes stores the notes in which a stream's planner says what it is waiting for.
 func (l *Ledger) recordPlanningNotes(stage *stage, status *pb.StreamStatus) {
 	notes := status.GetNotes()
-	if stage.role != rolePlanStream || len(notes) == 0 || note.Contains(stage.planningNotes, notes[0]) {
+	isNew := func(n *pb.Note) bool { return !note.Contains(stage.planningNotes, n) }
+	if stage.role != rolePlanStream || !slices.ContainsFunc(notes, isNew) {
 		return
 	}
 	stage.planningNotes = notes

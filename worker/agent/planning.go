@@ -21,14 +21,10 @@ import (
 
 // planJob makes the plan of a job. The planner may try queries on samples of the input.
 func (a *Agent) planJob(
-	ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int, onWait func(*pb.Note),
+	ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int, onWait func([]*pb.Note),
 ) (*workpb.Plan, error) {
 	deps := a.plannerDeps(files)
-	deps.SampleStreamStart = func(
-		ctx context.Context, of *pb.JobSpec, missing planner.ColumnsWithoutValuesFunc,
-	) (*planner.StreamStart, error) {
-		return a.sampleStreamStart(ctx, of, missing, onWait)
-	}
+	deps.OnWait = onWait
 	trial := a.runner.NewPlannerTrialAttempt(job)
 	deps.SlotMemoryBytes = trial.MemoryBytes
 	if !a.config.IsSingleUser {
@@ -86,7 +82,7 @@ func (a *Agent) plannerDeps(files *uploads.JobFiles) planner.Deps {
 
 		Uploads: files, BookmarkStore: a.store, TempDir: a.tempFolder.Path(),
 		OpenSQL: a.sqlEngine.AcquirePlanner, PrewarmDuckDB: a.sqlEngine.PrewarmInstance, QueryAnalysisCache: &a.queryPlanCache,
-		LoadPreviousStreamPlan: stream.LoadPreviousPlan, IsPythonAsync: a.detectAsyncFunction,
+		LoadPreviousStreamPlan: stream.LoadPreviousPlan, IsPythonAsync: a.detectAsyncFunction, SampleStreamStart: a.sampleStreamStart,
 	}
 	if a.config.IsSingleUser {
 		deps.PythonImports = func(path string) []string { return pyimports.LocalImports(path, ".") }

@@ -12,7 +12,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/planner"
@@ -138,15 +137,15 @@ func (a *Agent) streamSink(job *workpb.JobContext) (sink.Sink, error) {
 // firstRecordWarningDelay is how long the worker waits for a stream's first record before it warns.
 const firstRecordWarningDelay = 2 * time.Second
 
-// sampleStreamStart finds a stream's start positions, and writes a sample of its first records to a file. It
-// calls onWait if it has to wait for the values of some columns.
-func (a *Agent) sampleStreamStart(
-	ctx context.Context, spec *pb.JobSpec, missing planner.ColumnsWithoutValuesFunc, onWait func(*pb.Note),
-) (*planner.StreamStart, error) {
+// sampleStreamStart finds a stream's start positions, and writes a sample of its first records to a file.
+func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec, hooks planner.SampleHooks) (*planner.StreamStart, error) {
 	start := &planner.StreamStart{}
 	input, err := a.openStreamSource(ctx, spec.GetSource(), false /* acceptsInputs */)
 	if err != nil {
 		return nil, err
+	}
+	if files, ok := input.(*sources.FileSource); ok {
+		files.OnSampledFileLost = hooks.OnFileLost
 	}
 
 	if since := spec.GetSource().GetSince(); since != nil {
@@ -186,12 +185,8 @@ func (a *Agent) sampleStreamStart(
 		if saveSample(text, name) != nil {
 			return true // the error recurs below
 		}
-		columns := missing(start)
-		if len(columns) > 0 {
-			rejected[digest] = true
-			onWait(note.WaitingForValues.New("columns", note.JoinTruncated(columns), "column", jobspec.QuoteIdentifierIfNeeded(columns[0])))
-		}
-		return len(columns) == 0
+		rejected[digest] = !hooks.IsEnough(start)
+		return !rejected[digest]
 	})
 	warnTimer.Stop()
 	if err == nil {

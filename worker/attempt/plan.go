@@ -18,7 +18,7 @@ import (
 func (r *Runner) runPlanLease(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.JobFiles, progress *ProgressTracker,
 ) (*workpb.Plan, error) {
-	onWait := func(reason *pb.Note) { progress.setStreamStatus(&pb.StreamStatus{Notes: []*pb.Note{reason}}, nil) }
+	onWait := func(notes []*pb.Note) { progress.setStreamStatus(&pb.StreamStatus{Notes: notes}, nil) }
 	plan, err := r.PlanJob(ctx, job, files, int(lease.GetFleetSlots()), onWait)
 	if err != nil {
 		return nil, err

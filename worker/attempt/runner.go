@@ -81,9 +81,9 @@ type Config struct {
 }
 
 // PlanFunc makes a job's plan from its spec, its ID and its uploads, for a cluster with the given number of slots.
-// If it has to wait for a stream's input, it passes the reason to onWait.
+// If it has to wait for a stream's input, it passes the notes about the wait to onWait.
 type PlanFunc func(
-	ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int, onWait func(*pb.Note),
+	ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int, onWait func([]*pb.Note),
 ) (*workpb.Plan, error)
 
 // NewRunner makes a runner.

@@ -119,23 +119,15 @@ func TestStream_WaitsForValuesOfNamedColumns(t *testing.T) {
 			defer cmd.Wait()
 			defer cmd.Process.Signal(os.Interrupt)
 
-			awaitLine := func(from io.Reader, text string) {
-				for lines := bufio.NewScanner(from); lines.Scan(); {
-					if strings.Contains(lines.Text(), text) {
-						return
-					}
-				}
-				t.Fatalf("the stream ended without printing %q", text)
-			}
 			io.WriteString(to, header)
-			awaitLine(stderr, firstWordsOf(note.WaitingForValues)+"v,")
+			awaitLineWith(t, stderr, firstWordsOf(note.WaitingForValues)+"v,")
 
 			const records = "a,9,\nb,10,\n"
 			io.WriteString(to, records)
 			if err := os.WriteFile(filepath.Join(w.dir, "in/b.csv"), []byte(header+records), 0o644); err != nil {
 				t.Fatal(err)
 			}
-			awaitLine(stdout, "10")
+			awaitLineWith(t, stdout, "10")
 		})
 	}
 }
@@ -152,4 +144,56 @@ func TestUpload_SendsEmptyResultAsNoRows(t *testing.T) {
 		id := c.submit(append(args, "--upload", "--output-format", "csv")...)
 		c.want(c.runClient("result", "-q", id), 0, want)
 	}
+}
+
+func TestStream_WarnsOfFileLostWhileWaiting(t *testing.T) {
+	skipWithoutSQL(t)
+	for name, successor := range map[string]string{"wait ends": `{"msg":"b","error":"x"}` + "\n", "wait continues": ""} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorkspace(t, map[string]string{"c.json": `{"msg":"a","error":null}` + "\n", "next": successor})
+			cmd := w.newCommand("run", "--follow", "SELECT msg, error FROM input", "c.json")
+			stderr, _ := cmd.StderrPipe()
+			if err := cmd.Start(); err != nil {
+				t.Fatal(err)
+			}
+			defer cmd.Wait()
+			defer cmd.Process.Signal(os.Interrupt)
+
+			awaitLineWith(t, stderr, firstWordsOf(note.WaitingForValues))
+			if err := os.Rename(filepath.Join(w.dir, "next"), filepath.Join(w.dir, "c.json")); err != nil {
+				t.Fatal(err)
+			}
+			awaitLineWith(t, stderr, firstWordsOf(note.LostWhileWaiting)+"c.json")
+		})
+	}
+}
+
+func TestIncremental_HeaderOnlyInput(t *testing.T) {
+	w := newEmptyInputWorkspace(t)
+	filter := []string{"run", "--incremental", "FROM input WHERE v > 5", "header.csv", "-o", "filtered.parquet/"}
+	w.want(w.run("", filter...), 1, "", "Binder Error", "--types")
+	w.want(w.run("", append(filter, "--types", "v DOUBLE")...), 0, "")
+
+	w.runAndWantNoNote("run --incremental 'FROM input' header.csv -o empty.parquet/", note.EmptyAsText)
+
+	w.writeFile("header.csv", "k,v\na,7\n")
+	w.runAndWantNoNote("run --incremental 'FROM input' header.csv -o empty.parquet/", note.NumbersAsText)
+	w.want(w.run("", "run", "SELECT typeof(v) t FROM input", "empty.parquet", "--output-format", "csv"), 0, "t\nBIGINT\n")
+
+	// These jobs do write a row.
+	w.writeFile("other.csv", "k,v\n")
+	w.writeFile("nulls.csv", "k,v\n,\n")
+	w.runAndWantNotes(w.splitArgs("run --incremental 'FROM input' nulls.csv -o nulls.parquet/"), note.EmptyAsText)
+	w.runAndWantNotes(w.splitArgs("run --incremental 'SELECT max(v) v FROM batch' other.csv -o max.parquet/"), note.EmptyAsText)
+}
+
+// awaitLineWith reads lines until one contains the text.
+func awaitLineWith(t *testing.T, from io.Reader, text string) {
+	t.Helper()
+	for lines := bufio.NewScanner(from); lines.Scan(); {
+		if strings.Contains(lines.Text(), text) {
+			return
+		}
+	}
+	t.Fatalf("the stream ended without printing %q", text)
 }

@@ -526,6 +526,10 @@ var (
 	WaitingForValues = defineKind("waiting_for_values", Notice,
 		"the stream waits for values of $columns, from which it infers the types: to start without them, declare each type, as in $1",
 		setField("source.types", "$column DOUBLE"))
+	LostWhileWaiting = defineKind("lost_while_waiting", Warning,
+		"the stream could not read any records of $file, which was rotated away or overwritten during the wait for values: "+
+			"include rotated files in the input, or avoid the wait by declaring each type, as in $1",
+		setField("source.types", "price DOUBLE"))
 	NumbersAsText = defineKind("numbers_as_text", Notice,
 		"the numbers in \"$column\" are stored as text to fit the existing output, so 10 sorts before 9: "+
 			"to keep them as numbers, write all input to another $1; if you want text, declare that with CAST or --types", useOtherOutput)

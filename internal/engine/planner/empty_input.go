@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
@@ -118,13 +119,42 @@ func (b *stageBuilder) refuseMadeUpTypes(ctx context.Context) error {
 	return nil
 }
 
-// ColumnsWithoutValuesFunc returns the columns for which a stream needs more than the given sample. It returns nil if
-// the stream can be planned.
-type ColumnsWithoutValuesFunc func(sample *StreamStart) []string
+// SampleHooks are the functions that Deps.SampleStreamStart calls while it waits.
+type SampleHooks struct {
+	// IsEnough reports whether the stream can be planned from a sample.
+	IsEnough func(sample *StreamStart) bool
+	// OnFileLost receives the name of a file that was rotated away or overwritten before the stream could read it.
+	OnFileLost func(name string)
+}
 
-// newSampleCheck returns the check for a stream's samples. The check ignores errors, because they recur when the
-// stream is planned.
-func (p *planner) newSampleCheck(ctx context.Context, follower connector.StreamSource) ColumnsWithoutValuesFunc {
+// newSampleHooks returns hooks that tell the user what a stream is waiting for, and which files it has lost meanwhile.
+func (p *planner) newSampleHooks(ctx context.Context, follower connector.StreamSource) SampleHooks {
+	findMissingColumns := p.newMissingColumnFinder(ctx, follower)
+	var waiting *pb.Note
+	var losses []*pb.Note
+	report := func() { p.deps.OnWait(note.AppendUnique(slices.Clone(losses), waiting)) }
+
+	return SampleHooks{
+		IsEnough: func(sample *StreamStart) bool {
+			columns := findMissingColumns(sample)
+			if len(columns) == 0 {
+				return true
+			}
+			waiting = note.WaitingForValues.New("columns", note.JoinTruncated(columns), "column", jobspec.QuoteIdentifierIfNeeded(columns[0]))
+			report()
+			return false
+		},
+		OnFileLost: func(name string) {
+			losses = note.MergeAttemptNotes(losses, note.LostWhileWaiting.New("file", name))
+			p.addNote(lastOf(losses)) // the wait may end before the worker's next report
+			report()
+		},
+	}
+}
+
+// newMissingColumnFinder returns a function that lists the columns for which a stream needs more than a given sample.
+// The function ignores errors, because they recur when the stream is planned.
+func (p *planner) newMissingColumnFinder(ctx context.Context, follower connector.StreamSource) func(*StreamStart) []string {
 	var listing *connector.Listing
 	return func(sample *StreamStart) []string {
 		if len(p.previousPlan.GetColumns()) > 0 { // the stream keeps its earlier types

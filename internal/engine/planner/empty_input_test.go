@@ -23,7 +23,7 @@ func TestSampleCheck_WaitsOnlyForNeededColumns(t *testing.T) {
 		{"a.csv", "k,v\n", "", "SELECT sum(V) FROM input", "v"},
 		{"a.csv", "k,v\n", "v DOUBLE", "SELECT sum(v) FROM input", ""},
 		{"a.csv", "k,v\n", "", "SELECT count(*) FROM input", ""},
-		{"a.csv", "k,v\n", "", "FROM input", "k v"},
+		{"a.csv", "k,v\n", "", "FROM input", "k, v"},
 		{"a.csv", "k,v\n1,\n", "", "FROM input", ""},
 		{"a.csv", "k,v\n1,\n", "", "FROM input WHERE v > 1", "v"},
 		{"a.csv", "k,v\n1,\n", "", "SELECT k AS v FROM input", ""},
@@ -41,11 +41,17 @@ func TestSampleCheck_WaitsOnlyForNeededColumns(t *testing.T) {
 		spec.Source.Types = c.types
 
 		got := "no sample"
-		sample := func(_ context.Context, _ *pb.JobSpec, missing ColumnsWithoutValuesFunc) (*StreamStart, error) {
-			got = strings.Join(missing(&StreamStart{SamplePath: path, Sample: []byte(c.sample)}), " ")
+		sample := func(_ context.Context, _ *pb.JobSpec, hooks SampleHooks) (*StreamStart, error) {
+			if hooks.IsEnough(&StreamStart{SamplePath: path, Sample: []byte(c.sample)}) {
+				got = ""
+			}
 			return nil, errors.New("stop planning")
 		}
-		_, err = Plan(t.Context(), &workpb.JobContext{Spec: spec, JobId: "job"}, Deps{SampleStreamStart: sample})
+		onWait := func(notes []*pb.Note) {
+			_, columns, _ := strings.Cut(notes[0].GetText(), "values of ")
+			got, _, _ = strings.Cut(columns, ", from which")
+		}
+		_, err = Plan(t.Context(), &workpb.JobContext{Spec: spec, JobId: "job"}, Deps{SampleStreamStart: sample, OnWait: onWait})
 		if got != c.want {
 			t.Errorf("%s over %q waits for %q, want %q (%v)", c.query, c.sample, got, c.want, err)
 		}

@@ -71,6 +71,10 @@ func (b *stageBuilder) warnOfUntypedColumns(ctx context.Context) {
 	if b.incremental == nil || b.source.inferred == nil || !storesTypes || b.bookmark.GetReplacesResult() {
 		return
 	}
+	writesNoFile := b.plan.GetFileEncoding().GetOmitIfEmpty() && b.source.inferred.HasOnlyHeaders() && !b.mayAddRows
+	if writesNoFile {
+		return
+	}
 
 	// emptyPaths and declarations are for the warning. textColumns are the result's columns that contain text, and
 	// newTextColumns are those of them that the output doesn't have yet.

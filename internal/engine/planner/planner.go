@@ -103,8 +103,10 @@ type Deps struct {
 	MaxTempCopyBytes int64
 	// StoreFolders are the folders that hold this process's store. An incremental job leaves them out of its input.
 	StoreFolders []string
-	// SampleStreamStart waits for the first records of a stream's input, and then until missing returns no columns.
-	SampleStreamStart func(ctx context.Context, of *pb.JobSpec, missing ColumnsWithoutValuesFunc) (*StreamStart, error)
+	// SampleStreamStart waits for the first records of a stream's input, and then until hooks.IsEnough accepts them.
+	SampleStreamStart func(ctx context.Context, of *pb.JobSpec, hooks SampleHooks) (*StreamStart, error)
+	// OnWait receives the notes to show while a stream waits for its input. Each call replaces the earlier notes.
+	OnWait func([]*pb.Note)
 	// LoadPreviousStreamPlan returns the plan that a stream's earlier job has stored in the bookmark. Workers set it to
 	// stream.LoadPreviousPlan.
 	LoadPreviousStreamPlan func(

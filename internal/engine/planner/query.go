@@ -62,6 +62,7 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 	}
 	split = b.withFieldMetadata(ctx, split)
 	b.trackJoinReordering(split.Traits)
+	b.mayAddRows = b.mayAddRows || split.Kind != sqlsplit.PerBatch || split.ReadsBatchTable
 
 	if err := b.narrowQueryInputs(ctx, query, split); err != nil {
 		return err
@@ -405,6 +406,8 @@ func (b *stageBuilder) queryErrorHint(message string) string {
 	case emptyTable >= 0 && strings.Contains(message, "Binder Error"):
 		name := b.inferredTables()[emptyTable].tableName
 		return "\nThe table " + name + " " + emptyTableAdvice(name)
+	case b.incremental != nil && b.source.isInferred() && b.source.inferred.HasNoValues() && strings.Contains(message, "Binder Error"):
+		return "\nThe input has no values yet, so its types are unknown: declare them, as in --types 'price DOUBLE' (source.types)"
 	case b.readsProgramLines() && strings.Contains(message, "Referenced column"):
 		return "\nThis query gets the program's output as lines. If that is JSON or CSV, declare its columns, " + declareColumnsHint
 	case numberAsTimePattern.MatchString(message):

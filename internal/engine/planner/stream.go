@@ -63,7 +63,7 @@ func (p *planner) planStream(ctx context.Context) (err error) {
 		return err
 	}
 
-	start, err := p.deps.SampleStreamStart(ctx, p.spec, p.newSampleCheck(ctx, follower))
+	start, err := p.deps.SampleStreamStart(ctx, p.spec, p.newSampleHooks(ctx, follower))
 	if err != nil {
 		return err
 	}
@@ -106,7 +106,7 @@ func explainUnknownColumns(message string) string {
 // openStreamSource returns the source of a stream, and fails if a stream can't read it.
 func (p *planner) openStreamSource(ctx context.Context) (connector.StreamSource, error) {
 	src := p.spec.GetSource()
-	if p.deps.SampleStreamStart == nil && p.newStreamColumns == nil {
+	if p.deps.SampleStreamStart == nil {
 		return nil, processor.Ineligible("this worker can't follow an input")
 	}
 	if src.GetFormat() == pb.Format_FORMAT_WEBDATASET {

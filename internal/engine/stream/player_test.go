@@ -227,8 +227,8 @@ func planStream(t testing.TB, job *workpb.JobContext, query string, follow *pb.F
 	for stage := range strings.SplitSeq(query, ";") {
 		job.Spec.Stages = append(job.Spec.Stages, stageOf(stage))
 	}
-	plan, err := planner.Plan(t.Context(), job, planner.Deps{BookmarkStore: deps.Store, LoadPreviousStreamPlan: stream.LoadPreviousPlan, OpenSQL: engine.AcquirePlanner, SampleStreamStart: func(ctx context.Context, _ *pb.JobSpec, _ planner.ColumnsWithoutValuesFunc) (*planner.StreamStart, error) {
-		text, _, err := from.Sample(ctx, nil)
+	plan, err := planner.Plan(t.Context(), job, planner.Deps{BookmarkStore: deps.Store, LoadPreviousStreamPlan: stream.LoadPreviousPlan, OpenSQL: engine.AcquirePlanner, SampleStreamStart: func(ctx context.Context, _ *pb.JobSpec, _ planner.SampleHooks) (*planner.StreamStart, error) {
+		text, _, err := from.Sample(ctx, func([]byte, string) bool { return true })
 		if err != nil {
 			return nil, err
 		}

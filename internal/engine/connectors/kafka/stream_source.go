@@ -92,7 +92,7 @@ func (s *StreamSource) Sample(ctx context.Context, check sources.SampleCheck) ([
 	var text []byte
 	for {
 		text, err = s.extendSample(ctx, client, text)
-		if err != nil || len(text) >= sources.SampleBytes || s.StopsAtCurrentEnd || check.Accepts(text, "") {
+		if err != nil || len(text) >= sources.SampleBytes || s.StopsAtCurrentEnd || check(text, "") {
 			return text, "", err
 		}
 	}

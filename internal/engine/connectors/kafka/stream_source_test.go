@@ -139,7 +139,7 @@ func TestStreamSource_ReadsMetadataOfSelectedPartition(t *testing.T) {
 			k.Errorf("got %s\nwant %s", rows, want)
 		}
 		k.source.Spec.Partitions = []uint32{2}
-		if _, _, err := k.source.Sample(k.Context(), nil); err == nil || !strings.Contains(err.Error(), "are 0 to 1") {
+		if _, _, err := k.source.Sample(k.Context(), acceptAnySample); err == nil || !strings.Contains(err.Error(), "are 0 to 1") {
 			k.Errorf("a partition that doesn't exist: %v", err)
 		}
 	})
@@ -189,7 +189,7 @@ func TestStreamSource_FiniteSampleFailsOnEmptyTopic(t *testing.T) {
 	withTopic(t, func(k *topicFixture) {
 		ctx, cancel := context.WithTimeout(k.Context(), time.Minute)
 		defer cancel()
-		if _, _, err := k.source.Sample(ctx, nil); err == nil || !strings.Contains(err.Error(), "no message in t") {
+		if _, _, err := k.source.Sample(ctx, acceptAnySample); err == nil || !strings.Contains(err.Error(), "no message in t") {
 			k.Errorf("got %v", err)
 		}
 	})
@@ -295,7 +295,9 @@ func TestStreamSource_FailsOnOrSkipsDeletedMessages(t *testing.T) {
 		t.Fatal(err)
 	}
 	topic.SamplesNewestMessages = true
-	if sample, _, err := topic.Sample(t.Context(), nil); err != nil || string(sample) != newest {
+	if sample, _, err := topic.Sample(t.Context(), acceptAnySample); err != nil || string(sample) != newest {
 		t.Errorf("the sample of the newest messages: %q, %v", sample, err)
 	}
 }
+
+func acceptAnySample([]byte, string) bool { return true }

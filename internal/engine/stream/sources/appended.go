@@ -33,7 +33,7 @@ func (a Appended) Sample(ctx context.Context, check SampleCheck) (text []byte, n
 		text = append(text, m.Text...)
 
 		hasWaited := len(m.Text) == 0 && len(text) > 0 && time.Since(firstTextAt) >= SampleTimeout
-		if len(text) >= SampleBytes || hasWaited && check.Accepts(cloneWholeLines(text), "") {
+		if len(text) >= SampleBytes || hasWaited && check(cloneWholeLines(text), "") {
 			return errSampleComplete
 		}
 		return nil

@@ -42,7 +42,7 @@ func TestAppended_SamplesFirstLines(t *testing.T) {
 		"has whole lines":           {[]string{large + "b", "b\n"}, large},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			if got, _, err := scriptedLeader(c.texts...).Sample(t.Context(), nil); err != nil || string(got) != c.want {
+			if got, _, err := scriptedLeader(c.texts...).Sample(t.Context(), acceptAnySample); err != nil || string(got) != c.want {
 				t.Errorf("%s: got %.20q, %v; want %.20q", name, got, err, c.want)
 			}
 		})
@@ -50,7 +50,7 @@ func TestAppended_SamplesFirstLines(t *testing.T) {
 
 	failure := errors.New("the job has ended")
 	broken := Appended{Read: func(context.Context, int64, func(InputMessage) error) error { return failure }}
-	if _, _, err := broken.Sample(t.Context(), nil); err != failure {
+	if _, _, err := broken.Sample(t.Context(), acceptAnySample); err != failure {
 		t.Errorf("got %v, want %v", err, failure)
 	}
 }

@@ -119,11 +119,8 @@ func (c Chunk) splitAtPosition(at int64) (head, tail Chunk) {
 // Positions maps each fragment to the position of its next record.
 type Positions map[string]int64
 
-// SampleCheck reports whether a sample is enough to infer a stream's columns. A nil check accepts every sample.
+// SampleCheck reports whether a sample is enough to infer a stream's columns.
 type SampleCheck func(text []byte, name string) bool
-
-// Accepts calls the check, unless it is nil.
-func (c SampleCheck) Accepts(text []byte, name string) bool { return c == nil || c(text, name) }
 
 // Source is an input that never ends.
 type Source interface {

@@ -1,19 +1,16 @@
 package sources
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io/fs"
 	"maps"
-	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -30,10 +27,10 @@ const (
 	pollInterval = 20 * time.Millisecond
 	// maxReadBytes is how much of one file is read at once.
 	maxReadBytes = 1 << 20
-	// idleFileTimeout is how long an idle file stays open if more than maxOpenFiles files are open. Idle files stay
+	// idleFileTimeout is how long an idle file stays open if more than maxIdleOpenFiles files are open. Idle files stay
 	// open because a log may still be written after it was renamed out of the pattern.
-	idleFileTimeout = time.Minute
-	maxOpenFiles    = 100
+	idleFileTimeout  = time.Minute
+	maxIdleOpenFiles = 100
 	// fileKeyPrefixBytes is how much of a file's first line is part of its key.
 	fileKeyPrefixBytes = 256
 	// maxHeaderBytes is how many bytes at the start of a file are searched for the header.
@@ -54,6 +51,10 @@ type FileSource struct {
 	IsFinite bool
 	// AllowChangedInputs lets the stream continue even if an input contains none of the files that were read before.
 	AllowChangedInputs bool
+	// OnSampledFileLost receives the name of each file that is rotated away or overwritten while Sample waits; may be nil.
+	OnSampledFileLost func(name string)
+
+	skippedByKey Positions // the result of Since
 }
 
 // listFiles returns the existing files. A pattern that matches no file yet is not an error.
@@ -81,103 +82,6 @@ func (s *FileSource) listFiles(ctx context.Context) (all []*workpb.Fragment, err
 	return all, nil
 }
 
-// Sample returns the start of the first file that has a record and passes the check. Unless the input is finite, it
-// waits for such a file.
-func (s *FileSource) Sample(ctx context.Context, check SampleCheck) ([]byte, string, error) {
-	for {
-		list, err := s.listFiles(ctx)
-		if err != nil {
-			return nil, "", err
-		}
-
-		// Try rotated logs last, because they may lack fields that the live log has.
-		slices.SortStableFunc(list, func(a, b *workpb.Fragment) int {
-			return cmp.Compare(source.PathBeforeRotation(a.GetPath()), source.PathBeforeRotation(b.GetPath()))
-		})
-		if s.Spec.GetSince() != nil && s.Spec.GetKafka() == nil { // the newest file is the best guide to future files
-			slices.SortStableFunc(list, func(a, b *workpb.Fragment) int {
-				return cmp.Compare(b.GetModifiedUnixNanos(), a.GetModifiedUnixNanos())
-			})
-		}
-
-		var largest []byte // the largest sample that the check has rejected
-		var largestName string
-		sampledBytes := 0
-		for i, fragment := range list {
-			text, err := s.readSample(fragment)
-			switch {
-			case errors.Is(err, errNotPlainText) && i == len(list)-1 && largest == nil:
-				return nil, "", processor.Fatal("%s can't be followed: %v. To process the existing data, remove `follow` (--follow)", fragment.GetName(), err)
-			case errors.Is(err, errNotPlainText): // try the next file
-			case err != nil:
-				return nil, "", err
-			case len(text) > 0:
-				name := pathForFormatDetection(fragment, list)
-				if check.Accepts(text, name) {
-					return text, name, nil
-				}
-				if len(text) > len(largest) {
-					largest = text
-					largestName = name
-				}
-				// The file's size counts too, because a full sample lacks its incomplete last line.
-				sampledBytes += max(len(text), int(min(fragment.GetSizeBytes(), SampleBytes)))
-			}
-			if sampledBytes >= SampleBytes {
-				return largest, largestName, nil
-			}
-		}
-
-		if s.IsFinite && largest != nil {
-			return largest, largestName, nil
-		}
-		if s.IsFinite {
-			return nil, "", processor.Fatal("no file has a record yet")
-		}
-		select {
-		case <-time.After(listInterval / 4):
-		case <-ctx.Done():
-			return nil, "", context.Cause(ctx)
-		}
-	}
-}
-
-// pathForFormatDetection returns the path whose extension determines the format of a sampled file. A rotated log such
-// as app.log.1 has the format of its successor, if that is listed.
-func pathForFormatDetection(sampled *workpb.Fragment, list []*workpb.Fragment) string {
-	successor := source.PathBeforeRotation(sampled.GetPath())
-	if slices.ContainsFunc(list, func(f *workpb.Fragment) bool { return f.GetPath() == successor }) {
-		return successor
-	}
-	return sampled.GetPath()
-}
-
-// readSample returns the first lines of a file, or nothing if the file has no complete line.
-func (s *FileSource) readSample(fragment *workpb.Fragment) ([]byte, error) {
-	file, _, err := s.openFile(fragment)
-	if err != nil || file == nil {
-		return nil, err
-	}
-	defer file.Close()
-
-	from, err := file.firstNonNULOffset()
-	if err != nil {
-		return nil, err
-	}
-
-	// Read more and more, until the text contains a whole line or exceeds the longest allowed record.
-	for n := int64(SampleBytes); ; n *= 4 {
-		text, err := file.readRange(from, n)
-		reachedEnd := int64(len(text)) < n
-		switch {
-		case err != nil || s.IsFinite && reachedEnd:
-			return text, err
-		case reachedEnd || len(source.TrimPartialLine(text)) > 0 || n > source.MaxRecordBytes(s.Spec):
-			return cloneWholeLines(text), nil
-		}
-	}
-}
-
 // Since returns positions that skip the content of each file that has not changed since the given time. Each
 // position is the end of the file's last complete line. If the given time is the present, the content of all files
 // is skipped.
@@ -193,6 +97,7 @@ func (s *FileSource) Since(ctx context.Context, at time.Time) (Positions, error)
 			return positions, err
 		}
 	}
+	s.skippedByKey = positions
 	return positions, nil
 }
 

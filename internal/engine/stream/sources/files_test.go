@@ -321,7 +321,7 @@ func TestSample_RotatedLogUsesSuccessorName(t *testing.T) {
 	f := &folderFixture{T: t, folder: t.TempDir()}
 	f.write("app.log.1", 0, "old\n")
 	f.write("app.log", 0, "")
-	text, name, err := (&FileSource{Spec: &pb.Source{Files: []string{f.folder}}}).Sample(t.Context(), nil)
+	text, name, err := (&FileSource{Spec: &pb.Source{Files: []string{f.folder}}}).Sample(t.Context(), acceptAnySample)
 	if string(text) != "old\n" || filepath.Base(name) != "app.log" {
 		t.Errorf("got the sample %q with the name %s: %v", text, name, err)
 	}

@@ -61,7 +61,7 @@ func (p *Pipe) Sample(ctx context.Context, check SampleCheck) ([]byte, string, e
 			p.sampledText = append(p.sampledText, read.text...)
 			p.sampleErr = read.err
 		case <-timeout:
-			if text := cloneWholeLines(p.sampledText); check.Accepts(text, "") {
+			if text := cloneWholeLines(p.sampledText); check(text, "") {
 				return text, "", nil
 			}
 			timeout = nil // start it again after the next read

@@ -120,7 +120,7 @@ func TestSample_PrefersLiveLogToRotated(t *testing.T) {
 	f := &folderFixture{T: t, folder: t.TempDir()}
 	f.write("app.log.1", 0, "old\n")
 	f.write("app.log", 0, "new\n")
-	text, _, err := (&FileSource{Spec: &pb.Source{Files: []string{f.folder}}}).Sample(t.Context(), nil)
+	text, _, err := (&FileSource{Spec: &pb.Source{Files: []string{f.folder}}}).Sample(t.Context(), acceptAnySample)
 	if string(text) != "new\n" || err != nil {
 		t.Errorf("got the sample %q and the error %v, want the content of app.log", text, err)
 	}

@@ -312,7 +312,7 @@ func (t *tailer) advanceFile(ctx context.Context, f *tailedFile) (grown bool, er
 // Otherwise f.file stays nil.
 func (t *tailer) reopenIfNeeded(f *tailedFile) error {
 	hasUnreadData := f.listedSize > f.readOffset
-	shouldWatchForGrowth := !f.isMissing && !t.source.IsFinite && t.openFileCount < min(maxOpenFiles, t.openFileBudget/2)
+	shouldWatchForGrowth := !f.isMissing && !t.source.IsFinite && t.openFileCount < min(maxIdleOpenFiles, t.openFileBudget/2)
 	hasPendingRecord := !f.isMissing && !t.source.IsFinite && f.hasPendingMultilineRecord()
 	isPendingRecordDue := hasPendingRecord && time.Since(f.lastGrewAt) > multilineRecordTimeout
 	if !hasUnreadData && !shouldWatchForGrowth && !isPendingRecordDue {
@@ -368,7 +368,7 @@ func (t *tailer) readNextChunk(ctx context.Context, f *tailedFile) (grown bool, 
 			return true, f.deliverRecords(ctx, records, from)
 		}
 		f.markIdleIfFlushed()
-		if time.Since(f.lastGrewAt) > idleFileTimeout && t.openFileCount > maxOpenFiles {
+		if time.Since(f.lastGrewAt) > idleFileTimeout && t.openFileCount > maxIdleOpenFiles {
 			f.close()
 			t.openFileCount--
 		}

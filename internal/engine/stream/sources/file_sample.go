@@ -1,0 +1,206 @@
+package sources
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// fileSample is the start of a file, or the joined starts of several files.
+type fileSample struct {
+	text []byte
+	name string
+}
+
+// Sample returns the start of the first file that has a record. If the check rejects that, it joins the starts of the
+// files. Unless the input is finite, it waits until the check accepts a sample.
+//
+// Run may be called on another worker, so it can't take over open files. The records of a file that leaves the input
+// during the wait are therefore lost, which Sample reports to OnSampledFileLost.
+func (s *FileSource) Sample(ctx context.Context, check SampleCheck) ([]byte, string, error) {
+	var previous map[string]fileSample
+	for {
+		sampledByKey := map[string]fileSample{}
+		sample, err := s.trySample(ctx, check, sampledByKey)
+		if err != nil {
+			return nil, "", err
+		}
+		if err := s.reportLostFiles(ctx, previous); err != nil {
+			return nil, "", err
+		}
+		if sample != nil {
+			return sample.text, sample.name, nil
+		}
+		if s.IsFinite {
+			return nil, "", processor.Fatal("no file has a record yet")
+		}
+
+		previous = sampledByKey
+		select {
+		case <-time.After(listInterval / 4):
+		case <-ctx.Done():
+			return nil, "", context.Cause(ctx)
+		}
+	}
+}
+
+// trySample reads the files once, and returns nil if the stream must wait for more records. It adds the files that
+// have data for the stream to sampledByKey.
+func (s *FileSource) trySample(ctx context.Context, check SampleCheck, sampledByKey map[string]fileSample) (*fileSample, error) {
+	list, err := s.listFiles(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	// Try rotated logs last, because they may lack fields that the live log has.
+	slices.SortStableFunc(list, func(a, b *workpb.Fragment) int {
+		return cmp.Compare(source.PathBeforeRotation(a.GetPath()), source.PathBeforeRotation(b.GetPath()))
+	})
+	if s.Spec.GetSince() != nil && s.Spec.GetKafka() == nil { // the newest file is the best guide to future files
+		slices.SortStableFunc(list, func(a, b *workpb.Fragment) int {
+			return cmp.Compare(b.GetModifiedUnixNanos(), a.GetModifiedUnixNanos())
+		})
+	}
+
+	var joined []*fileSample // one sample for each header
+	joinedByHeader := map[string]*fileSample{}
+	sampledBytes := 0
+	for i, fragment := range list {
+		text, key, err := s.readSample(fragment)
+		switch {
+		case errors.Is(err, errNotPlainText) && i == len(list)-1 && len(joined) == 0:
+			return nil, processor.Fatal("%s can't be followed: %v. To process the existing data, remove `follow` (--follow)",
+				fragment.GetName(), err)
+		case err != nil && !errors.Is(err, errNotPlainText):
+			return nil, err
+		case len(text) == 0:
+			continue
+		}
+		if int64(len(text)) > s.skippedByKey[key] {
+			sampledByKey[key] = fileSample{text, fragment.GetName()}
+		}
+
+		header := headerKey(text)
+		if sample := joinedByHeader[header]; sample != nil {
+			sample.text = joinSamples(sample.text, text)
+		} else {
+			sample = &fileSample{text, pathForFormatDetection(fragment, list)}
+			if len(joined) == 0 && check(sample.text, sample.name) {
+				return sample, nil
+			}
+			joinedByHeader[header] = sample
+			joined = append(joined, sample)
+		}
+
+		// The file's size counts too, because a full sample lacks its incomplete last line.
+		sampledBytes += max(len(text), int(min(fragment.GetSizeBytes(), SampleBytes)))
+		if sampledBytes >= SampleBytes {
+			break
+		}
+	}
+
+	for _, sample := range joined {
+		if check(sample.text, sample.name) {
+			return sample, nil
+		}
+	}
+	if len(joined) > 0 && (s.IsFinite || sampledBytes >= SampleBytes) {
+		return slices.MaxFunc(joined, func(a, b *fileSample) int { return cmp.Compare(len(a.text), len(b.text)) }), nil
+	}
+	return nil, nil
+}
+
+// headerKey returns a key that is equal for samples that can be joined. JSON has no header. In any other text, the
+// first line may be one.
+func headerKey(text []byte) string {
+	if bytes.HasPrefix(bytes.TrimSpace(text), []byte("{")) {
+		return ""
+	}
+	return firstLineKey(text)
+}
+
+// joinSamples appends next to text. It omits the lines with which both begin, such as a preamble and a header.
+func joinSamples(text, next []byte) []byte {
+	common := 0
+	for common < min(len(text), len(next)) && text[common] == next[common] {
+		common++
+	}
+	if common == len(next) {
+		return text
+	}
+
+	if last := text[len(text)-1]; last != '\n' && last != '\r' { // a finite file may lack its last newline
+		text = append(text, '\n')
+	}
+	return append(text, next[bytes.LastIndexAny(next[:common], "\r\n")+1:]...)
+}
+
+// reportLostFiles reports the sampled files whose text is no longer in the input. It deletes the others from the map.
+func (s *FileSource) reportLostFiles(ctx context.Context, sampledByKey map[string]fileSample) error {
+	if len(sampledByKey) == 0 || s.OnSampledFileLost == nil {
+		return nil
+	}
+	list, err := s.listFiles(ctx)
+	if err != nil {
+		return err
+	}
+
+	for _, fragment := range list {
+		text, key, err := s.readSample(fragment)
+		if err != nil && !errors.Is(err, errNotPlainText) {
+			return err
+		}
+		if bytes.HasPrefix(text, sampledByKey[key].text) {
+			delete(sampledByKey, key)
+		}
+	}
+	for _, key := range slices.Sorted(maps.Keys(sampledByKey)) {
+		s.OnSampledFileLost(sampledByKey[key].name)
+	}
+	return nil
+}
+
+// pathForFormatDetection returns the path whose extension determines the format of a sampled file. A rotated log such
+// as app.log.1 has the format of its successor, if that is listed.
+func pathForFormatDetection(sampled *workpb.Fragment, list []*workpb.Fragment) string {
+	successor := source.PathBeforeRotation(sampled.GetPath())
+	if slices.ContainsFunc(list, func(f *workpb.Fragment) bool { return f.GetPath() == successor }) {
+		return successor
+	}
+	return sampled.GetPath()
+}
+
+// readSample returns the first lines of a file and its key, or nothing if the file has no complete line.
+func (s *FileSource) readSample(fragment *workpb.Fragment) (text []byte, key string, _ error) {
+	file, key, err := s.openFile(fragment)
+	if err != nil || file == nil {
+		return nil, "", err
+	}
+	defer file.Close()
+
+	from, err := file.firstNonNULOffset()
+	if err != nil {
+		return nil, "", err
+	}
+
+	// Read more and more, until the text contains a whole line or exceeds the longest allowed record. The first read
+	// fits the file's size, because a waiting stream may poll thousands of small files.
+	for n := min(file.readableBytes(fragment), SampleBytes-1) + 1; ; n *= 4 {
+		text, err := file.readRange(from, n)
+		reachedEnd := int64(len(text)) < n
+		switch {
+		case err != nil || s.IsFinite && reachedEnd:
+			return text, key, err
+		case reachedEnd || len(source.TrimPartialLine(text)) > 0 || n > source.MaxRecordBytes(s.Spec):
+			return cloneWholeLines(text), key, nil
+		}
+	}
+}

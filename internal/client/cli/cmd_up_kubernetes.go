@@ -15,10 +15,10 @@ const upKubernetesLongHelp = `Run a pool inside a Kubernetes pod, for the cluste
 normally run this command yourself: the Helm chart deploy/helm/millrace installs
 the coordinators and the pools, and passes each pool's args to this command.
 
-Each worker is a Job that is made from the named PodTemplate, and reads its token
-from the Secret of the same name. If the template or the workers' flags change,
-the pool drains and replaces its workers one at a time. The workers keep running
-when this command ends, and its next process takes them over.`
+Each worker is a Job that is made from the named PodTemplate, and reads its
+token from the Secret of the same name. If the template or the workers' flags
+change, the pool drains and replaces its workers one at a time. The workers keep
+running when this command ends, and its next process takes them over.`
 
 func (a *app) upKubernetesCommand() *cobra.Command {
 	cmd := &cobra.Command{

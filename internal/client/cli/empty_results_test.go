@@ -52,6 +52,32 @@ func TestEmptyResult_AddsNoColumnsToFolder(t *testing.T) {
 	w.want(w.run("", "run", "SELECT count(*) n, sum(v) s FROM input", "one.parquet", "--output-format", "csv"), 0, "n,s\n0,\n")
 }
 
+func TestEmptyInput_AggregateStoresNoGuessedTypes(t *testing.T) {
+	w := newEmptyInputWorkspace(t)
+	w.writeFile("real.csv", "k,v\na,1.5\n")
+	for _, format := range []string{"parquet", "delta"} {
+		store := func(folder, value string, input ...string) []string {
+			query := "SELECT 'all' AS tag, count(*) n, " + value + " m FROM input"
+			return append([]string{"run", query, "-o", folder + format + "/", "--append", "--output-format", format}, input...)
+		}
+		w.want(w.run("", store("a", "sum(v)", "blank.csv")...), 1, "", "type of m", "--types")
+		w.want(w.run("", store("a", "coalesce(sum(v), 0)", "done")...), 1, "", "type of m", "--types")
+		w.want(w.run("", store("a", "max(v)", "header.csv")...), 1, "", "type of m", "--types")
+
+		// The advice works, and it isn't needed once the output has types.
+		w.want(w.run("", store("a", "max(v)", "header.csv", "--types", "v DOUBLE")...), 0, "")
+		w.want(w.run("", store("a", "max(v)", "real.csv")...), 0, "")
+		w.want(w.run("", store("a", "sum(v)", "blank.csv")...), 0, "")
+		w.want(w.run("", "run", "SELECT count(*) n, sum(m) m FROM input", "a"+format, "--output-format", "csv"), 0, "n,m\n3,1.5\n")
+
+		// The type of a count doesn't depend on the input.
+		w.want(w.run("", store("b", "count(v)", "blank.csv")...), 0, "")
+		w.want(w.run("", store("c", "count(v)", "header.csv")...), 0, "")
+	}
+	w.want(w.run("", "run", "FROM input", "header.csv", "-o", "new", "--output-format", "delta"), 1, "", "type of k, v", "--types")
+	w.want(w.run("", "run", "SELECT 1 p, sum(v) m FROM input", "done", "-o", "p.parquet/", "--partition-by", "p"), 1, "", "type of m")
+}
+
 func TestEmptyInput_QueryMayNameAnyColumn(t *testing.T) {
 	w := newEmptyInputWorkspace(t)
 	for _, input := range []string{"header.csv", "blank.csv", "blank.json", "array.json", "done"} {
@@ -93,23 +119,81 @@ func TestStream_WaitsForValuesOfNamedColumns(t *testing.T) {
 			defer cmd.Wait()
 			defer cmd.Process.Signal(os.Interrupt)
 
-			awaitLine := func(from io.Reader, text string) {
-				for lines := bufio.NewScanner(from); lines.Scan(); {
-					if strings.Contains(lines.Text(), text) {
-						return
-					}
-				}
-				t.Fatalf("the stream ended without printing %q", text)
-			}
 			io.WriteString(to, header)
-			awaitLine(stderr, firstWordsOf(note.WaitingForValues)+"v,")
+			awaitLineWith(t, stderr, firstWordsOf(note.WaitingForValues)+"v,")
 
 			const records = "a,9,\nb,10,\n"
 			io.WriteString(to, records)
 			if err := os.WriteFile(filepath.Join(w.dir, "in/b.csv"), []byte(header+records), 0o644); err != nil {
 				t.Fatal(err)
 			}
-			awaitLine(stdout, "10")
+			awaitLineWith(t, stdout, "10")
 		})
 	}
+}
+
+func TestUpload_SendsEmptyResultAsNoRows(t *testing.T) {
+	c := newEmptyInputWorkspace(t).startCluster()
+	c.startWorker("w1")
+	const count = "SELECT count(*) n FROM input"
+	for want, args := range map[string][]string{
+		"n\n0\n":     {"--sql", count, "done"},
+		"n,s\n0,\n":  {"--sql", "SELECT count(*) n, sum(v) s FROM input", "done", "--format", "parquet"},
+		"k,v\na,1\n": {"--sql", "FROM input WHERE k NOT IN (FROM t)", "mon.csv", "--table", "t=done", "--table-option", "t.types=k VARCHAR"},
+	} {
+		id := c.submit(append(args, "--upload", "--output-format", "csv")...)
+		c.want(c.runClient("result", "-q", id), 0, want)
+	}
+}
+
+func TestStream_WarnsOfFileLostWhileWaiting(t *testing.T) {
+	skipWithoutSQL(t)
+	for name, successor := range map[string]string{"wait ends": `{"msg":"b","error":"x"}` + "\n", "wait continues": ""} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorkspace(t, map[string]string{"c.json": `{"msg":"a","error":null}` + "\n", "next": successor})
+			cmd := w.newCommand("run", "--follow", "SELECT msg, error FROM input", "c.json")
+			stderr, _ := cmd.StderrPipe()
+			if err := cmd.Start(); err != nil {
+				t.Fatal(err)
+			}
+			defer cmd.Wait()
+			defer cmd.Process.Signal(os.Interrupt)
+
+			awaitLineWith(t, stderr, firstWordsOf(note.WaitingForValues))
+			if err := os.Rename(filepath.Join(w.dir, "next"), filepath.Join(w.dir, "c.json")); err != nil {
+				t.Fatal(err)
+			}
+			awaitLineWith(t, stderr, firstWordsOf(note.LostWhileWaiting)+"c.json")
+		})
+	}
+}
+
+func TestIncremental_HeaderOnlyInput(t *testing.T) {
+	w := newEmptyInputWorkspace(t)
+	filter := []string{"run", "--incremental", "FROM input WHERE v > 5", "header.csv", "-o", "filtered.parquet/"}
+	w.want(w.run("", filter...), 1, "", "Binder Error", "--types")
+	w.want(w.run("", append(filter, "--types", "v DOUBLE")...), 0, "")
+
+	w.runAndWantNoNote("run --incremental 'FROM input' header.csv -o empty.parquet/", note.EmptyAsText)
+
+	w.writeFile("header.csv", "k,v\na,7\n")
+	w.runAndWantNoNote("run --incremental 'FROM input' header.csv -o empty.parquet/", note.NumbersAsText)
+	w.want(w.run("", "run", "SELECT typeof(v) t FROM input", "empty.parquet", "--output-format", "csv"), 0, "t\nBIGINT\n")
+
+	// These jobs do write a row.
+	w.writeFile("other.csv", "k,v\n")
+	w.writeFile("nulls.csv", "k,v\n,\n")
+	w.runAndWantNotes(w.splitArgs("run --incremental 'FROM input' nulls.csv -o nulls.parquet/"), note.EmptyAsText)
+	w.runAndWantNotes(w.splitArgs("run --incremental 'SELECT max(v) v FROM batch' other.csv -o max.parquet/"), note.EmptyAsText)
+}
+
+// awaitLineWith reads lines until one contains the text.
+func awaitLineWith(t *testing.T, from io.Reader, text string) {
+	t.Helper()
+	for lines := bufio.NewScanner(from); lines.Scan(); {
+		if strings.Contains(lines.Text(), text) {
+			return
+		}
+	}
+	t.Fatalf("the stream ended without printing %q", text)
 }

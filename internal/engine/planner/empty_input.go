@@ -9,7 +9,9 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -21,6 +23,7 @@ import (
 //   - A finite job's query treats such columns as unknown, like the undeclared results of a function. When the query
 //     runs, it gets an empty table with untyped columns for all the names that it uses.
 //   - An empty result adds no file to a folder, if the file would store the guesses.
+//   - A job fails if its rows, or a new table, would store the guesses.
 //   - A stream waits for values before it is planned, because its types can't change later.
 
 // mayForgetSourceColumns reports whether the source has no values, so that queries can do without its inferred columns.
@@ -80,13 +83,78 @@ func (b *stageBuilder) mayHaveMadeUpSchema(file pb.Format) bool {
 	})
 }
 
-// ColumnsWithoutValuesFunc returns the columns for which a stream needs more than the given sample. It returns nil if
-// the stream can be planned.
-type ColumnsWithoutValuesFunc func(sample *StreamStart) []string
+// refuseMadeUpTypes keeps a source without values from fixing the types of a new folder or table, as the one row of
+// `SELECT max(v)` would. A table stores its types even without rows. For a folder, and for columns that are unknown
+// until the job runs, the encoder decides when it sees a row.
+func (b *stageBuilder) refuseMadeUpTypes(ctx context.Context) error {
+	encoding := b.plan.GetFileEncoding()
+	storesTypes := formats.Lookup(encoding.GetFormat()).SchemaSource == formats.StoredSchema
+	if !storesTypes || encoding.GetExisting() != nil || b.spec.GetSink().GetFiles().GetSingle() || !b.mayForgetSourceColumns() {
+		return nil
+	}
 
-// newSampleCheck returns the check for a stream's samples. The check ignores errors, because they recur when the
-// stream is planned.
-func (p *planner) newSampleCheck(ctx context.Context, follower connector.StreamSource) ColumnsWithoutValuesFunc {
+	in := b.source.inferred
+	if len(b.lastOutput.columns) == 0 {
+		encoding.RefuseUntypedColumns = in.HasOnlyPlaceholderColumn() || slices.ContainsFunc(b.source.columns, in.IsEmptyInSample)
+		return nil
+	}
+
+	var untyped []string
+	for _, result := range b.lastOutput.columns {
+		if !strings.Contains(result.GetType(), "VARCHAR") {
+			continue
+		}
+		feedsResult := b.newLineageFilter(ctx, []string{result.GetName()})
+		for i, c := range b.source.columns {
+			if in.IsEmptyInSample(c) && len(feedsResult(i, []string{c.GetName()})) > 0 {
+				untyped = append(untyped, result.GetName())
+				break
+			}
+		}
+	}
+	if len(untyped) > 0 && b.plan.GetOutputTable() != nil {
+		return format.UntypedColumnsError(untyped)
+	}
+	encoding.RefuseUntypedColumns = len(untyped) > 0
+	return nil
+}
+
+// SampleHooks are the functions that Deps.SampleStreamStart calls while it waits.
+type SampleHooks struct {
+	// IsEnough reports whether the stream can be planned from a sample.
+	IsEnough func(sample *StreamStart) bool
+	// OnFileLost receives the name of a file that was rotated away or overwritten before the stream could read it.
+	OnFileLost func(name string)
+}
+
+// newSampleHooks returns hooks that tell the user what a stream is waiting for, and which files it has lost meanwhile.
+func (p *planner) newSampleHooks(ctx context.Context, follower connector.StreamSource) SampleHooks {
+	findMissingColumns := p.newMissingColumnFinder(ctx, follower)
+	var waiting *pb.Note
+	var losses []*pb.Note
+	report := func() { p.deps.OnWait(note.AppendUnique(slices.Clone(losses), waiting)) }
+
+	return SampleHooks{
+		IsEnough: func(sample *StreamStart) bool {
+			columns := findMissingColumns(sample)
+			if len(columns) == 0 {
+				return true
+			}
+			waiting = note.WaitingForValues.New("columns", note.JoinTruncated(columns), "column", jobspec.QuoteIdentifierIfNeeded(columns[0]))
+			report()
+			return false
+		},
+		OnFileLost: func(name string) {
+			losses = note.MergeAttemptNotes(losses, note.LostWhileWaiting.New("file", name))
+			p.addNote(lastOf(losses)) // the wait may end before the worker's next report
+			report()
+		},
+	}
+}
+
+// newMissingColumnFinder returns a function that lists the columns for which a stream needs more than a given sample.
+// The function ignores errors, because they recur when the stream is planned.
+func (p *planner) newMissingColumnFinder(ctx context.Context, follower connector.StreamSource) func(*StreamStart) []string {
 	var listing *connector.Listing
 	return func(sample *StreamStart) []string {
 		if len(p.previousPlan.GetColumns()) > 0 { // the stream keeps its earlier types

@@ -50,9 +50,8 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 
 	files.FillExistingSchema(ctx, step)
 	b.adoptStorageVariants(files, step.GetExisting())
-	// Skip the check if the input is an empty CSV, because its columns are only placeholders.
-	isBlankCSV := b.source.inferred.IsBlankCSV()
-	if len(b.lastOutput.columns) == 0 || isBlankCSV {
+	// Skip the check if the result's columns are unknown, or may come from a placeholder.
+	if len(b.lastOutput.columns) == 0 || b.source.inferred.HasOnlyPlaceholderColumn() {
 		return nil
 	}
 
@@ -72,6 +71,10 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 func (b *stageBuilder) warnOfUntypedColumns(ctx context.Context) {
 	storesTypes := b.plan.GetFileEncoding() != nil && !formats.Lookup(b.plan.GetFileEncoding().GetFormat()).IsText
 	if b.incremental == nil || b.source.inferred == nil || !storesTypes || b.bookmark.GetReplacesResult() {
+		return
+	}
+	writesNoFile := b.plan.GetFileEncoding().GetOmitIfEmpty() && b.source.inferred.HasOnlyHeaders() && !b.mayAddRows
+	if writesNoFile {
 		return
 	}
 

@@ -1,6 +1,7 @@
 package millracetest_test
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -68,6 +69,32 @@ func TestRun_MissingDriverNamesImport(t *testing.T) {
 				t.Errorf("%s: got %s", job, got)
 			}
 		})
+	}
+}
+
+// DuckDB and the Parquet decoder write some values differently as text, so only a worker with SQL may convert them.
+func TestRun_ParquetAsTextNeedsDuckDB(t *testing.T) {
+	type stored struct {
+		ID    int64
+		Price float64
+	}
+	type idAsText struct{ ID string }
+	type priceAsText struct{ Price string }
+	folder := t.TempDir()
+	cluster := startCluster(t, millracetest.Config{DataRoots: []string{folder}},
+		worker.Map("write", func(_ context.Context, _ string, emit func(stored)) error { emit(stored{7, 100}); return nil }),
+		worker.Map("id", func(_ context.Context, r idAsText, emit func(string)) error { emit(r.ID); return nil }),
+		worker.Map("price", func(_ context.Context, r priceAsText, emit func(string)) error { emit(r.Price); return nil }))
+
+	read := "{source: {files: [" + folder + "/out]}, stages: [{function: %s}]}"
+	write := "{source: {records: [a]}, stages: [{function: write}], sink: {format: parquet, files: {folder: " + folder + "/out}}}"
+	for _, job := range []string{write, fmt.Sprintf(read, "id")} {
+		if got := runToFailure(t, cluster, job); got != "" {
+			t.Fatalf("%s: %s", job, got)
+		}
+	}
+	if got := runToFailure(t, cluster, fmt.Sprintf(read, "price")); !strings.Contains(got, drivers.DuckDB.ImportPath()) {
+		t.Errorf("got %q, want advice to import DuckDB", got)
 	}
 }
 

@@ -32,17 +32,18 @@ type Config struct {
 	Join []string
 
 	// DataRoots are the folders and URLs whose files jobs may read and write (--data-root). A root that ends in ":ro"
-	// is read-only.
+	// is read-only. A URL needs the import worker/drivers/buckets.
 	DataRoots []string
 	// SQL lets jobs run queries. It is also required for reading Parquet files that have differing columns or Hive
 	// partition columns. DuckDB then runs in this process, so a query that crashes DuckDB terminates the process.
+	// It needs the import worker/drivers/duckdb.
 	SQL bool
 	// AllowCommands lists the programs that jobs may run, spelled as in the job (--allow-command). "*" allows all
 	// programs, and "python3" allows Python functions. Programs have no memory limit. If Token is set, they run in a
 	// sandbox, which requires bubblewrap or Landlock.
 	AllowCommands []string
 	// AllowConnect lists the addresses of the Kafka brokers, databases and webhooks that jobs may use
-	// (--allow-connect).
+	// (--allow-connect). It needs the import of one of their drivers.
 	AllowConnect []string
 
 	// Labels describe the worker, so that jobs can select it with worker_labels (--label). For example, the label

@@ -21,7 +21,7 @@
 //	processor   the contract of a step
 //	  keystate            holds the states of a function that has one for each key
 //	processors  the steps: sql, command, python and function; chain connects them
-//	duckdb      the SQL engine (cgo)
+//	duckdb      the interface to DuckDB, whose driver is duckdb/native
 //	exchange    writes and reads the outputs between stages
 //	sink        commits a result, and writes files
 //	stream      runs a job over an unbounded input

@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/exchange"
@@ -99,7 +100,7 @@ func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processo
 	case *workpb.Step_Stream:
 		// A stream opens DuckDB itself for its state, so the engine can't refuse that.
 		if a.config.NoSQL && len(p.Stream.GetKept()) > 0 {
-			return nil, processor.Ineligible("%v", sql.ErrDisabled)
+			return nil, processor.MissingDriver(drivers.DuckDB)
 		}
 		return a.newStreamStep(job, p.Stream), nil
 	}

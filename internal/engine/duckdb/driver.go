@@ -2,10 +2,10 @@ package duckdb
 
 import (
 	"context"
+	"errors"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -30,22 +30,7 @@ var driver Driver
 func Register(d Driver) { driver = d }
 
 // ErrNotBuilt is the error of every function that needs the DuckDB library, in a program that doesn't link the driver.
-var ErrNotBuilt error = notBuiltError{}
-
-type notBuiltError struct{}
-
-func (notBuiltError) Error() string {
-	if isOnlyCgoMissing {
-		return "this build has no SQL: build with cgo and a C++ compiler"
-	}
-	return "this build has no SQL: import " + drivers.DuckDB.ImportPath() + ", and build with cgo and a C++ compiler"
-}
-
-var isOnlyCgoMissing bool
-
-// MarkOnlyCgoMissing records that this program would link the driver if it were built with cgo, so that ErrNotBuilt
-// doesn't ask for an import. Call it from an init function.
-func MarkOnlyCgoMissing() { isOnlyCgoMissing = true }
+var ErrNotBuilt = errors.New("this build has no SQL: build with cgo and a C++ compiler")
 
 // Version returns the version of the DuckDB library, such as v1.5.0, or "" without the driver. It opens no database.
 func Version() string {

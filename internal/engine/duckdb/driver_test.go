@@ -2,22 +2,19 @@ package duckdb
 
 import (
 	"errors"
-	"strings"
 	"testing"
-
-	"github.com/millrace/millrace/internal/contract/drivers"
 )
 
 // This package's tests don't link the driver.
-func TestDriver_AbsenceNamesImport(t *testing.T) {
+func TestDriver_AbsenceIsAnError(t *testing.T) {
 	errs := map[string]error{"WithParserDB": WithParserDB(nil)}
 	_, errs["Open"] = Open(Options{})
 	_, errs["OpenUnrestricted"] = OpenUnrestricted()
 	_, errs["NewStream"] = NewStream(t.Context(), nil)
 	_, errs["NewProjectedStream"] = NewProjectedStream(t.Context(), nil, nil)
 	for function, err := range errs {
-		if !errors.Is(err, ErrNotBuilt) || !strings.Contains(err.Error(), drivers.DuckDB.ImportPath()) {
-			t.Errorf("%s: got %v, want ErrNotBuilt with the import path", function, err)
+		if !errors.Is(err, ErrNotBuilt) {
+			t.Errorf("%s: got %v, want ErrNotBuilt", function, err)
 		}
 	}
 }

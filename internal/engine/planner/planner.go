@@ -79,8 +79,7 @@ type Deps struct {
 	PythonImports func(path string) []string
 	// OpenSQL opens the SQL engine. If it is nil, sql.OpenPlanner is used.
 	OpenSQL func() (*sql.Planner, error)
-	// DisableSQL means that the worker must not open DuckDB. It then plans and verifies as a build without cgo does,
-	// except that a job that needs DuckDB waits for another worker.
+	// DisableSQL means that the worker must not open DuckDB. A job that needs DuckDB then waits for another worker.
 	DisableSQL bool
 	// OpenConnector finds the connector of an input. If it is nil, the registered connectors are asked.
 	OpenConnector func(connector.Env, context.Context, *pb.Source) (connector.Source, *connector.Connector, error)

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -276,7 +277,7 @@ func (b *stageBuilder) convertToRecords(ctx context.Context, targetType func(*wo
 		return nil
 	case b.isReadableAsRecords():
 		return nil
-	case !b.deps.hasSQL() && !b.lastOutput.isText() && !b.needsSQLToMergeFiles(): // the format's own decoder gives the records
+	case !b.deps.hasSQL() && b.decoderSuffices(targetType):
 		return nil
 	}
 
@@ -300,6 +301,22 @@ func (b *stageBuilder) convertToRecords(ctx context.Context, targetType func(*wo
 		return nil
 	}
 	return b.addConversionQuery(ctx, columns, noQueryTraits)
+}
+
+// decoderSuffices reports whether a worker without SQL can use the records of a binary format's own decoder. It can't if
+// a column must be converted to text, because the result would then depend on which worker planned the job: DuckDB
+// writes the double 100 as 100.0, for example. A build that could never have SQL uses its own formatting.
+func (b *stageBuilder) decoderSuffices(targetType func(*workpb.Column) string) bool {
+	if b.lastOutput.isText() || b.needsSQLToMergeFiles() {
+		return false
+	}
+	if targetType == nil || !b.deps.DisableSQL || !b.lastOutput.isUnreadSource {
+		return true
+	}
+	return !slices.ContainsFunc(b.plan.GetColumns(), func(c *workpb.Column) bool {
+		hasOneSpelling := c.GetType() == "BOOLEAN" || sqltype.IsInteger(c.GetType())
+		return targetType(c) != c.GetType() && !hasOneSpelling
+	})
 }
 
 // textReaderSupportsTypes reports whether the text reader can produce all columns in their final types. The reader

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/contract/resources"
@@ -225,7 +226,7 @@ func verifyTable(ctx context.Context, t *workpb.Table, spec *pb.JobSpec, tables 
 	}
 	if !slices.ContainsFunc(specTables, isSameTable) {
 		if !deps.hasSQL() && len(jobspec.SQLQueryFields(spec)) > 0 {
-			return processor.Ineligible("the job needs SQL to find the table %q, but this worker has no SQL", t.GetName())
+			return processor.MissingDriver(drivers.DuckDB) // only DuckDB can find the tables that a query names
 		}
 		return processor.ForgedPlanError("it reads a table %q", t.GetName())
 	}

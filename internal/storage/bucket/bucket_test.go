@@ -26,13 +26,14 @@ func TestParseSettings(t *testing.T) {
 
 // This package's tests don't link the driver.
 func TestOpen_WithoutDriverNamesImport(t *testing.T) {
+	missing := drivers.MissingError{Driver: drivers.Buckets}
 	for _, url := range []string{"s3://a/b", "gs://a", "az://a", "https://a/b"} {
 		_, err := Open(location.Parse(url), Settings{})
-		if !errors.Is(err, ErrNotLinked) || !strings.Contains(err.Error(), drivers.Buckets.ImportPath()) {
-			t.Errorf("%s: got %v, want ErrNotLinked with the import path", url, err)
+		if !errors.Is(err, missing) || !strings.Contains(err.Error(), drivers.Buckets.ImportPath()) {
+			t.Errorf("%s: got %v, want an error with the import path", url, err)
 		}
 	}
-	if _, err := Open(location.Parse("ftp://a"), Settings{}); err == nil || errors.Is(err, ErrNotLinked) {
+	if _, err := Open(location.Parse("ftp://a"), Settings{}); err == nil || errors.Is(err, missing) {
 		t.Errorf("got %v for a URL that no driver could open, want an error about the URL", err)
 	}
 	CloseIdleConnections()

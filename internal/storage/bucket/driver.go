@@ -1,8 +1,6 @@
 package bucket
 
 import (
-	"errors"
-
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/drivers"
 )
@@ -21,9 +19,6 @@ var driver Driver
 // Register installs the driver. Package clients calls it from an init function.
 func Register(d Driver) { driver = d }
 
-// ErrNotLinked is the error of Open in a program that doesn't link the driver.
-var ErrNotLinked = errors.New("this program can't reach buckets or web servers: import " + drivers.Buckets.ImportPath())
-
 // Open returns the bucket or web server of a location. It sends no request, and the credentials are looked up on
 // first use. A process should open each bucket only once, so that one limit on concurrent requests covers all of
 // them.
@@ -32,7 +27,7 @@ func Open(l location.Location, s Settings) (Bucket, error) {
 		return nil, err
 	}
 	if driver == nil {
-		return nil, ErrNotLinked
+		return nil, drivers.MissingError{Driver: drivers.Buckets}
 	}
 	return driver.Open(l, s)
 }

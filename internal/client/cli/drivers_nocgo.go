@@ -1,7 +1,0 @@
-//go:build !cgo
-
-package cli
-
-import "github.com/millrace/millrace/internal/engine/duckdb"
-
-func init() { duckdb.MarkOnlyCgoMissing() }

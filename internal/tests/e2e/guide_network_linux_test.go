@@ -11,9 +11,11 @@ import (
 // networkGuides are the guides that run on several machines, which their prompts name.
 var networkGuides = []string{"shared-cluster.md", "standby.md"}
 
-// machineSetupScript is the start of a script that simulates one machine. It mounts the machine's own disk at /srv and, on
-// coordinators, a shared disk at /mnt. It replaces scp with a plain copy to the other machine's disk.
+// machineSetupScript is the start of a script that simulates one machine. It mounts the machine's own disk at /srv, the data
+// that all machines share at /srv/data and, on coordinators, a shared disk at /mnt. It replaces scp with a plain copy to
+// the other machine's disk.
 const machineSetupScript = `mount --bind "%[1]s/%[2]s" /srv && mount --bind "%[1]s/hosts" /etc/hosts && cd /srv/home || exit
+mkdir -p /srv/data && mount --bind "%[1]s/data" /srv/data || exit
 case %[2]s in head*) mount --bind "%[1]s/shared" /mnt || exit; esac
 unset XDG_STATE_HOME XDG_CONFIG_HOME
 export HOME=/srv/home MILLRACE_TEMP_DIR=/srv PATH="%[3]s:$PATH" LC_ALL=C
@@ -42,11 +44,11 @@ func (n *network) addMachines(steps []guideStep) map[string]string {
 			hosts += n.addHost(s.machine) + " " + s.machine + "\n"
 			shells[s.machine] = n.wrapForHost(s.machine, "sh")
 			n.write(s.machine+"/home/.profile", "")
-			n.write(s.machine+"/data/a.log", "one\ntwo\nthree\n")
 		}
 	}
 	n.write("hosts", hosts)
 	n.write("shared/.keep", "")
+	n.write("data/a.log", "one\ntwo\nthree\n")
 	return shells
 }
 

@@ -90,15 +90,15 @@ func TestSource_HandlesEmptyFilesBOMsAndLineEndings(t *testing.T) {
 	needSQL(t)
 	const mark = "\xef\xbb\xbf"
 	for name, c := range map[string]struct{ file, text, want string }{
-		"empty CSV":            {"a.csv", "", "column0\n"},
+		"empty CSV":            {"a.csv", "", ""},
 		"empty lines":          {"a.txt", "", "line\n"},
-		"empty JSON":           {"a.jsonl", "", "json\n"},
+		"empty JSON":           {"a.jsonl", "", ""},
 		"header only":          {"a.csv", "k,v\n", "k,v\n"},
 		"header without end":   {"a.csv", "k,v", "k,v\n"},
 		"CSV without last end": {"a.csv", "k,v\nx,1\ny,2", "k,v\nx,1\ny,2\n"},
 		"CSV with CRLF":        {"a.csv", "k,v\r\nx,1\r\ny,2\r\n", "k,v\nx,1\ny,2\n"},
 		"CSV with a mark":      {"a.csv", mark + "k,v\nx,1\n", "k,v\nx,1\n"},
-		"only a mark":          {"a.csv", mark, "column0\n"},
+		"only a mark":          {"a.csv", mark, ""},
 		"CSV quoted newline":   {"a.csv", "k,v\n\"a\nb\",1\n", "k,v\n\"a\nb\",1\n"},
 		"lines with CRLF":      {"a.txt", "a\r\nb\r\nc", "line\na\nb\nc\n"},
 		"lines with a mark":    {"a.txt", mark + "a\nb\n", "line\na\nb\n"},
@@ -153,7 +153,8 @@ func TestSource_MultilineRecordsStayTogether(t *testing.T) {
 	w.wantSuccess(w.run(run("--batch", "1/1", "--max-bad", "1", "--shell", "--command", "awk '/X/ { exit 1 } 1'", "a.fa")...), ">a\nAC\nGT\n>c\nA\nC\nG\n")
 }
 
-// If a file changes after planning, the change is detected, and the file is not read as if it were unchanged.
+// If a file changes after planning, the change is detected, and the file is not read as if it were unchanged. Only
+// uncompressed text may grow.
 func TestSource_FileChangedAfterPlanningFailsCommand(t *testing.T) {
 	t.Parallel()
 	long := strings.Repeat("x,1\n", 1000)
@@ -189,6 +190,10 @@ func TestSource_FileChangedAfterPlanningFailsCommand(t *testing.T) {
 						t.Error(err)
 					}
 				}()
+				if mayGrow := format != "csv.gz"; how == "grown" && mayGrow {
+					w.wantSuccess(w.runCommand(cmd), "")
+					return
+				}
 				w.wantFailure(w.runCommand(cmd), "b."+format, "run the job again")
 			})
 		}
@@ -222,6 +227,9 @@ func TestSource_FileChangedAfterPlanningFailsQuery(t *testing.T) {
 				t.Fatal(err)
 			}
 			said := w.readAndTriggerAt(out, "job running", func() {
+				if format == "csv" { // a text file may grow, but not if its start has changed too
+					w.write("a.csv", "k,v\n"+strings.Repeat("y,2\n", 1000))
+				}
 				if err := appendTo(w.path("a."+format), "x,1000\n"); err != nil {
 					t.Error(err)
 				}

@@ -51,16 +51,14 @@ func TestStream_RecommendsTypesForUnknownFields(t *testing.T) {
 	}
 }
 
-// A function gets no number as text, although its column was empty in the first records.
+// A function gets no number as text, although its column was empty in the first file.
 func TestStream_FunctionReceivesNoNumberAsText(t *testing.T) {
 	if pythonFolders() == "" {
 		t.Skip("SKIPPED: it needs Python")
 	}
 	w := newParallelEnv(t, map[string]string{"a.json": `{"n":null}` + "\n", "b.json": `{"n":5}` + "\n", "f.py": "def f(record): return record\n"})
 	got := w.run("run", "-q", "--follow", "--dry-run", "--python", "f.py:f", "a.json", "b.json")
-	if strings.Contains(got.stdout, "5") || !strings.Contains(got.stderr, "--types 'n BIGINT'") {
-		t.Errorf("%+v", got)
-	}
+	w.wantSuccess(got, `{"n":null}`+"\n"+`{"n":5}`+"\n")
 }
 
 // A list or a field that was empty in the first records is text. The stream says so when a number arrives.

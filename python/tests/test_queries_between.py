@@ -230,10 +230,10 @@ def test_queries_after_no_records():
 def test_many_batches_write_one_schema(tmp_path):
     data = mill.read(NUMBERS, batches=4).filter("n < 4").map(lambda r: {**r, **UNEVEN[r["n"]]})
     data.write_parquet(tmp_path / "one")
-    data.write_parquet(tmp_path / "many", partitions=4)
-    parts = [pq.read_table(path) for path in sorted((tmp_path / "many").glob("*.parquet"))]
-    assert len(parts) > 1
-    assert pa.concat_tables(parts) == pq.read_table(tmp_path / "one")
+    data.write_parquet(tmp_path / "many", partition_by="n")
+    parts = [pq.ParquetFile(path).read() for path in sorted((tmp_path / "many").rglob("*.parquet"))]
+    assert [part.num_rows for part in parts] == [1, 1, 1, 1]
+    assert pa.concat_tables(parts) == pq.read_table(tmp_path / "one").drop_columns("n")
 
 
 @pytest.mark.parametrize("rows_per_page", [1, 4, 100])

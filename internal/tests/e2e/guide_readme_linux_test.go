@@ -46,12 +46,23 @@ func (w *testEnv) demoCommand(binary string) *exec.Cmd {
 	return cmd
 }
 
+// faultyDemoCommand is like demoCommand, with a binary that executes some shell code before each of its commands.
+func (w *testEnv) faultyDemoCommand(fault string) *exec.Cmd {
+	w.write("faulty/millrace", "#!/bin/sh\n"+fault+"\n"+`exec "$REAL_BINARY" "$@"`)
+	must.OK(w, os.Chmod(w.path("faulty/millrace"), 0o755))
+	cmd := w.demoCommand(w.path("faulty/millrace"))
+	cmd.Env = append(cmd.Env, "REAL_BINARY="+millraceBinary)
+	return cmd
+}
+
 // Every world checks at its end that no process and no temporary file is left.
 func TestExample_DemoCleansUpAfterCtrlC(t *testing.T) {
 	needSQL(t)
-	for name, lastCommand := range map[string]string{"starting": "--name worker1", "in a job": "millrace submit"} {
+	moments := map[string]string{"starting": "--name worker1", "submitting": "millrace submit", "in a job": "kill -9"}
+	for name, lastCommand := range moments {
 		t.Run(name, func(t *testing.T) {
-			cmd := newParallelEnv(t, nil).demoCommand(millraceBinary)
+			// If the demo waited for these workers to drain, it would exceed the command's time limit.
+			cmd := newParallelEnv(t, nil).faultyDemoCommand(`[ "$1" != worker ] || set -- "$@" --drain-within 1h`)
 			cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 			output, err := cmd.StdoutPipe()
 			must.OK(t, err, cmd.Start())
@@ -69,18 +80,10 @@ func TestExample_DemoCleansUpAfterCtrlC(t *testing.T) {
 	}
 }
 
-// runFaultyDemo runs the demo with a binary that executes some shell code before each of its commands.
-func (w *testEnv) runFaultyDemo(fault string) runResult {
-	w.write("faulty/millrace", "#!/bin/sh\n"+fault+"\n"+`exec "$REAL_BINARY" "$@"`)
-	must.OK(w, os.Chmod(w.path("faulty/millrace"), 0o755))
-	cmd := w.demoCommand(w.path("faulty/millrace"))
-	cmd.Env = append(cmd.Env, "REAL_BINARY="+millraceBinary)
-	return w.runCommand(cmd)
-}
-
 func TestExample_DemoFailsIfResultsDiffer(t *testing.T) {
 	needSQL(t)
-	got := newParallelEnv(t, nil).runFaultyDemo(`[ "$*" != "result disturbed" ] || echo 2016,1.0`)
+	w := newParallelEnv(t, nil)
+	got := w.runCommand(w.faultyDemoCommand(`[ "$*" != "result disturbed" ] || echo 2016,1.0`))
 	showsLogs := strings.Contains(got.stderr, "worker4.log")
 	if got.status != 1 || !showsLogs || !strings.Contains(got.stdout, "> 2016,1.0") {
 		t.Errorf("want the status 1, the difference and the logs, got %+v", got)
@@ -90,8 +93,8 @@ func TestExample_DemoFailsIfResultsDiffer(t *testing.T) {
 func TestExample_DemoFailsIfCoordinatorDies(t *testing.T) {
 	needSQL(t)
 	w := newParallelEnv(t, nil)
-	got := w.runFaultyDemo(`[ "$1" != coordinator ] || echo $$ >coordinator.pid
-[ "$1" != get ] || kill -9 $(cat coordinator.pid)`)
+	got := w.runCommand(w.faultyDemoCommand(`[ "$1" != coordinator ] || echo $$ >coordinator.pid
+[ "$1" != get ] || kill -9 $(cat coordinator.pid)`))
 	if got.status != 1 || !strings.Contains(got.stderr, "the coordinator has exited") {
 		t.Errorf("want the status 1 and the reason, got %+v", got)
 	}

@@ -32,7 +32,8 @@ const (
 	// a result. Check the job before you retry.
 	Conflict
 	// Stale means that newer work has replaced the caller's work, for example because its lease was reassigned or
-	// its job was restarted. Discard the old work.
+	// its job was restarted. Discard the old work. From [Producer.Append], it means that another process has
+	// appended under the same name.
 	Stale
 	// Full means that a limit has been reached temporarily. Retry after a pause.
 	Full

@@ -149,7 +149,8 @@ func (l *leader) decodeStreamToken(encoded []byte, id model.JobID) (*workpb.Resu
 		return nil, err
 	}
 	if len(encoded) > 0 && token.GetVersion() != uint64(l.leaderTermFence.LogID) {
-		return nil, rpc.InvalidFieldf("resume_token", "resume_token doesn't come from a stream of this cluster: leave it out")
+		return nil, rpc.InvalidFieldf("resume_token", "resume_token doesn't come from a stream of this cluster, or the store has since been restored: "+
+			"leave it out to read all unconfirmed results, which may include some that you have already received")
 	}
 	return token, nil
 }

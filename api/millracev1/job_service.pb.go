@@ -1044,8 +1044,9 @@ type SubmitJobRequest struct {
 	// A random string of at most 200 bytes, such as a UUID, that makes this call safe to repeat if its
 	// response is lost. A repeated call returns the job that the first call created, without retrying
 	// the job. If its spec or uploads differ in any way, the call fails with INVALID_ARGUMENT. The ID is
-	// remembered for at least 10 minutes after its job is removed. If `key` is set, the key selects the
-	// job, and the ID keeps a repeated call from retrying that job.
+	// remembered for 10 minutes after its job is removed, unless the coordinator holds more than 200,000
+	// IDs and keys of removed jobs. If `key` is set, the key selects the job, and the ID keeps a repeated
+	// call from retrying that job.
 	//
 	// Request IDs share a namespace with `key`, so don't use the same string as both a request ID and a
 	// key.

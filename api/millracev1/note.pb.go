@@ -36,7 +36,7 @@ const (
 	// The result may differ from what the user expects. --quiet hides only routine warnings, such as
 	// skipped_existing.
 	Severity_SEVERITY_WARNING Severity = 3
-	// A fact that the user must see, even with --quiet.
+	// Information that the user must see, even with --quiet.
 	Severity_SEVERITY_NOTICE Severity = 4
 	// A cause of a failure or a refusal.
 	Severity_SEVERITY_ERROR Severity = 5

@@ -156,6 +156,6 @@ func (e *storeOrderExecutor) saveSnapshot(ctx context.Context, snapshot *consens
 	if errors.Is(err, store.ErrExists) {
 		return nil
 	}
-	e.warnOnError(ctx, "can't write a snapshot of the ledger", err)
+	e.warnOnError(ctx, "can't write a snapshot of the coordinator's state", err)
 	return err
 }

@@ -65,7 +65,7 @@ type logLatencyStore struct {
 func newLogWriteHistogram() prometheus.Histogram {
 	return prometheus.NewHistogram(prometheus.HistogramOpts{
 		Name:    "millrace_log_write_seconds",
-		Help:    "How long the store takes to write an entry of the ledger's log: clients wait for it.",
+		Help:    "How long the store takes to write an entry of the coordinator's log: clients wait for it.",
 		Buckets: prometheus.ExponentialBuckets(0.001, 4, 8), // 1 ms to 16 s
 	})
 }

@@ -127,7 +127,7 @@ func (a *Agent) connectViaRelay(ctx context.Context, lease *workpb.LeaseProof) (
 	if api.CodeOf(err) == api.Full {
 		log = a.logger.Warn
 	}
-	log("a stream's driver and executor could not be connected", "job", lease.GetRange().GetJob(), "error", err)
+	log("a stream's driver could not be connected to another of its slots", "job", lease.GetRange().GetJob(), "error", err)
 	sleepUnlessCancelled(ctx, relayRetryDelay)
 	return conn, err
 }

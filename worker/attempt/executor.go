@@ -17,7 +17,7 @@ func (r *Runner) runStreamExecutorLease(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.JobFiles, progress *ProgressTracker,
 ) error {
 	if steps := job.GetStage().GetSteps(); len(steps) != 1 || steps[0].GetStream() == nil {
-		return processor.Fatal("stage %s is no stream, and has no executors", job.GetStage().GetName())
+		return processor.Fatal("stage %s is not a stream, so it can't receive records from a stream's driver", job.GetStage().GetName())
 	}
 
 	stage, err := r.acquireStage(lease, job)

@@ -110,7 +110,7 @@ var workerPhrases = [NumReasonKinds]singularPluralPhrase{
 	NoFreeSlot:        {"is busy", "are busy"},
 	TooFewFreeSlots:   {"has too few free slots for --cpus or --memory", "have too few free slots for --cpus or --memory"},
 	GPUsInUse:         {"has its GPUs in use (--gpus %s)", "have their GPUs in use (--gpus %s)"},
-	WorkerReserved:    {"is claimed by a batch that waits for slots or GPUs", "are claimed by batches that wait for slots or GPUs"},
+	WorkerReserved:    {"is reserved for a batch that waits for slots or GPUs", "are reserved for batches that wait for slots or GPUs"},
 	FunctionNotLoaded: {"has not loaded the function, and other workers have", "have not loaded the function, and other workers have"},
 	SlotsHeldByOtherStages: {
 		"runs another stage, and the batch waits to use all slots",

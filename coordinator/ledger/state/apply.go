@@ -160,13 +160,13 @@ func (s *State) applyJobFact(f Fact) error {
 	case *facts.JobForgotten:
 		return s.updateJob(f.Job, func(job *Job) error { return s.applyJobForgotten(job, model.Time(f.At)) })
 	}
-	return fmt.Errorf("a fact of unknown type: %T", f)
+	return fmt.Errorf("a log record of unknown type: %T", f)
 }
 
 func (s *State) updateJob(id uint64, update func(*Job) error) error {
 	job := s.jobsByID[model.JobID(id)]
 	if job == nil {
-		return fmt.Errorf("a fact of job %d, which does not exist", id)
+		return fmt.Errorf("a log record of job %d, which does not exist", id)
 	}
 	return update(job)
 }
@@ -174,7 +174,7 @@ func (s *State) updateJob(id uint64, update func(*Job) error) error {
 func (s *State) updateLiveJob(id uint64, update func(*Job) error) error {
 	return s.updateJob(id, func(job *Job) error {
 		if job.Phase.HasEnded() {
-			return fmt.Errorf("a fact of job %d, which has ended", id)
+			return fmt.Errorf("a log record of job %d, which has ended", id)
 		}
 		return update(job)
 	})

@@ -43,11 +43,11 @@ var ErrNewerVersion = errors.New("a newer version of Millrace has written this l
 func DecodeFact(b []byte) (Fact, error) {
 	m := (&facts.Fact{}).ProtoReflect()
 	if err := unmarshalStrict(b, m.Interface()); err != nil {
-		return nil, fmt.Errorf("read a fact: %w", err)
+		return nil, fmt.Errorf("read a log record: %w", err)
 	}
 	field := m.WhichOneof(m.Descriptor().Oneofs().Get(0))
 	if field == nil {
-		return nil, errors.New("read a fact: it is empty")
+		return nil, errors.New("read a log record: it is empty")
 	}
 	return m.Get(field).Message().Interface(), nil
 }

@@ -130,8 +130,9 @@ func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 		return processor.Fatal("the stream's checkpoint doesn't lead to the last results in its output, because two drivers ran at once: " +
 			"start the stream over with --overwrite, or give it another output")
 	case offsets.ClosesAfterEpoch > d.Epoch:
-		return fmt.Errorf("the results are at epoch %d, but the window history begins at %d, after the checkpoint at %d",
-			offsets.Epoch, offsets.ClosesAfterEpoch, d.Epoch)
+		return fmt.Errorf("the stream's checkpoint is too old to rebuild its windows: "+
+			"its sequence number is %d, but the results at number %d need at least %d",
+			d.Epoch, offsets.Epoch, offsets.ClosesAfterEpoch)
 	default:
 		d.replayTarget = offsets
 	}

@@ -61,7 +61,7 @@ func (d *driver) serveExecutorConn(conn *peer.Conn) {
 	err = x.receiveResponses()
 	isAbnormal := errors.Is(err, peer.ErrUnresponsive) || errors.Is(err, peer.ErrMalformed) || errors.Is(err, peer.ErrTooLarge)
 	if a := d.localExecutor.attempt.Load(); isAbnormal && a != nil && a.Log != nil {
-		a.Log(fmt.Appendf(nil, "an executor is lost, and its records run again: %v\n", err))
+		a.Log(fmt.Appendf(nil, "one of the stream's slots is lost, and its records run again: %v\n", err))
 	}
 }
 

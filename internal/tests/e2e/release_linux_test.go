@@ -44,8 +44,8 @@ func TestRelease_EachPackageRunsReadme(t *testing.T) {
 			}
 			w.extraEnv = []string{"RELEASE=" + *releaseDir, "PATH=" + w.dir + "/bin:" + tools}
 			steps := []guideStep{{command: "mkdir bin && " + installation.command, output: "…"}}
-			// Skip the steps that need Go or grpcurl, including the one that reads the result of grpcurl's job, "hello".
-			needsMoreTools := regexp.MustCompile(`^go |^grpcurl | hello$|pip install`)
+			// Skip the steps that need Go or grpcurl, including those that use the Go worker and grpcurl's job, "hello".
+			needsMoreTools := regexp.MustCompile(`^go |^bin/service |^grpcurl | hello$|pip install`)
 			// The installations run in parallel, so each needs its own ports.
 			adaptCommand := strings.NewReplacer("make demo", "scripts/demo report.html", "127.0.0.1:750", fmt.Sprint("127.0.0.1:", 756+i))
 			for _, step := range readmeSteps(t) {

@@ -219,21 +219,28 @@ func TestFailover_StandbyRedirectsThenTakesOver(t *testing.T) {
 	}
 }
 
-// slowLogStore is a store that announces each log entry on a channel, and then delays its write.
+// slowKey is the key of the job whose submission a slowLogStore delays.
+const slowKey = "the slow job's key"
+
+// slowLogStore is a store that announces each log entry with slowKey on a channel, and then delays its write.
 type slowLogStore struct {
 	store.Store
 	entries chan string
 }
 
 func (h slowLogStore) Create(ctx context.Context, name string, content io.Reader) error {
-	if strings.HasPrefix(name, "log/") {
+	data, err := io.ReadAll(content)
+	if err != nil {
+		return err
+	}
+	if strings.HasPrefix(name, "log/") && strings.Contains(string(data), slowKey) {
 		select {
 		case h.entries <- name:
 			time.Sleep(400 * time.Millisecond)
 		default:
 		}
 	}
-	return h.Store.Create(ctx, name, content)
+	return h.Store.Create(ctx, name, strings.NewReader(string(data)))
 }
 
 func TestFailover_StoppingLeaderFlushesLog(t *testing.T) {
@@ -241,7 +248,6 @@ func TestFailover_StoppingLeaderFlushesLog(t *testing.T) {
 	c, slow := loopbackConfig(), loopbackConfig()
 	c.StoreURL, slow.StoreURL = folder, folder
 	entries := make(chan string, 1)
-	entries <- "" // the store delays no writes while this channel is full
 	slow.OpenStore = func(_ context.Context, folder string) (store.Store, error) {
 		opened, err := store.OpenFolder(folder)
 		return slowLogStore{opened, entries}, err
@@ -258,8 +264,7 @@ func TestFailover_StoppingLeaderFlushesLog(t *testing.T) {
 	if _, err := successor.List(ctx, 0); err == nil || api.AsError(err).Leader != first.Addr() {
 		t.Fatalf("the standby: got %v, want NotLeader with the leader's address", err)
 	}
-	<-entries
-	go client.Submit(ctx, catJob(), "key") // the client may get no answer, but the job must survive
+	go client.Submit(ctx, catJob(), slowKey) // the client may get no answer, but the job must survive
 	<-entries
 	stop()
 	for {

@@ -111,8 +111,9 @@ func (job EarlierJob) checkResumable() error {
 
 	switch {
 	case job.Status.GetFollows() && !isKept:
-		return conflictErrorf("job %s is a stream that a retry can't continue: repeat its command, which continues from its bookmark if it has one, "+
-			"or use millrace update on a cluster. millrace dead export %[1]s prints its dead letters", id)
+		return conflictErrorf("job %s is a stream that a retry can't continue. To process more input, submit it again; "+
+			"a stream over files or Kafka then continues from its bookmark, if it has one. "+
+			"To get its dead letters, run millrace dead export %[1]s", id)
 	case job.SupersededBy != "":
 		return rpc.ErrorFromNote(api.Conflict, note.StaleRetry.New("job", id, "later", job.SupersededBy))
 	case job.IsTakenOverByLaterRun:

@@ -53,5 +53,5 @@ require (
 	mvdan.cc/sh/v3 v3.14.1 // indirect
 )
 
-// Build against this checkout. Your own module requires a released version instead.
+// Build against this checkout. If you copy this module, adjust the path.
 replace github.com/millrace/millrace => ../..

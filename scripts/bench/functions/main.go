@@ -131,8 +131,18 @@ func emitCurrentTime(_ context.Context, _ []byte, emit func(string)) error {
 	return nil
 }
 
+// emitSquare emits the square of the number on a line.
+func emitSquare(_ context.Context, line string, emit func(string)) error {
+	n, err := strconv.Atoi(line)
+	if err != nil {
+		return err
+	}
+	emit(strconv.Itoa(n * n))
+	return nil
+}
+
 func main() {
 	cli.Main(worker.Keyed("words", emitWords, add), worker.Map("sha", hashLine), worker.Map("task", runLoggedTask),
-		worker.Batch("nothing", ignoreBatch), worker.Map("clock", emitCurrentTime),
+		worker.Batch("nothing", ignoreBatch), worker.Map("clock", emitCurrentTime), worker.Map("square", emitSquare),
 		worker.Map("sleep", sleepForLine), worker.Map("thousands", emitMultiplesOf1000), worker.Keyed("sleep-and-count", sleepAndCount, add))
 }

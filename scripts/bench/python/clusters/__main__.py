@@ -4,6 +4,7 @@ Each cluster has a scheduler that runs no tasks, workers with one slot each, and
 machine. The tools take turns, and every answer is checked. The benchmark needs root, for a network
 namespace and for cgroups. It prints its progress to standard error, and Markdown tables to standard output.
 
+  apt install redis-server
   pip install -r scripts/bench/python/clusters/requirements.txt
   python scripts/bench/python/clusters                     everything
   python scripts/bench/python/clusters faults --tools ray  one part, for one tool
@@ -30,7 +31,7 @@ from measurements import CORES, PARTS
 from tools import TOOLS
 
 INSTALL = "pip install -r scripts/bench/python/clusters/requirements.txt"
-PACKAGES = {"millrace": ["cloudpickle", "nanoarrow"], "ray": ["ray"], "dask": ["dask", "distributed"]}
+PACKAGES = {"millrace": ["cloudpickle", "grpcio", "nanoarrow"], "ray": ["ray"], "dask": ["dask", "distributed"]}
 
 
 def parse_flags():
@@ -43,7 +44,7 @@ def parse_flags():
     add("--workers", nargs="+", type=int, default=[1, 2, 4, 8], help="for throughput (default: 1 2 4 8)")
     add("--runs", type=int, default=3, help="how often to measure everything (default: 3)")
     add("--size", type=float, default=1, help="a factor for the number of items in each job")
-    add("--millrace", type=Path, metavar="BINARY", help="use this binary instead of building one")
+    add("--millrace", type=Path, metavar="BINARY", help="a build of scripts/bench/functions to use")
     add("--output", type=Path, default=ROOT / "bin/clusters.json", help="(default: bin/clusters.json)")
     add("--chart", type=Path, help="an SVG or PNG file (default: beside the output, as SVG)")
     add("--redraw", action="store_true", help="read the output of an earlier run instead of measuring")
@@ -67,7 +68,7 @@ def find_binary(flags, folder):
         return flags.millrace.resolve()
     if "millrace" in flags.tools:
         print("building Millrace; --millrace names a binary that is already built", file=sys.stderr)
-        subprocess.run(["go", "build", "-o", folder / "binary", "./cmd/millrace"], cwd=ROOT, check=True)
+        subprocess.run(["go", "build", "-o", folder / "binary", "./scripts/bench/functions"], cwd=ROOT, check=True)
     return folder / "binary"
 
 
@@ -117,6 +118,8 @@ def run_benchmark(flags):
         sys.exit("the benchmark needs root, because it creates a network namespace and cgroups")
     if flags.output.exists():
         sys.exit(f"{flags.output} has the results of an earlier run; delete it, or choose another --output")
+    if "ray" in flags.tools and "faults" in flags.parts and not shutil.which("redis-server"):
+        sys.exit("Ray's head needs Redis to survive a fault; to get it: apt install redis-server")
     versions = {"python": platform.python_version()}
     versions |= package_versions(["matplotlib", *(name for tool in flags.tools for name in PACKAGES[tool])])
 

@@ -31,16 +31,22 @@ def choose_panels(results):
     def throughput(title, task, workers):
         return Panel(title, "items/s", "items_per_second", {"case": task, "workers": workers}, True)
 
+    def fault(title, case):
+        return Panel(title, "job's seconds", "seconds", {"case": case, "mode": "tuned"})
+
     panels = [
         throughput(f"Compute 1 ms, {compute_workers} workers", "1ms", compute_workers),
         throughput(f"Sleep 20 ms, {max_workers} workers", "20ms", max_workers),
+        Panel("A long job's first result", "ms", "milliseconds", {"case": "first_result"}),
         Panel("A job of one item", "ms", "milliseconds", {"case": "latency", "mode": "default"}),
-        Panel("A worker is killed", "job's seconds", "seconds", {"case": "kill"}),
-        Panel("A worker is frozen", "job's seconds", "seconds", {"case": "freeze"}),
-        Panel("The scheduler is killed", "job's seconds", "seconds", {"case": "scheduler"}),
-        Panel("Work repeated after a kill", "calls", "repeated", {"case": "kill"}),
         Panel("Starting a cluster", "seconds", "seconds", {"case": "start"}),
         Panel("An idle worker's memory", "MB", "megabytes", {"case": "memory"}),
+        fault("No fault", "none"),
+        fault("A worker is added", "add"),
+        fault("A worker is killed", "kill"),
+        fault("A worker is frozen", "freeze"),
+        fault("The scheduler is killed", "scheduler"),
+        Panel("Work repeated after a kill", "calls", "repeated", {"case": "kill", "mode": "tuned"}),
     ]
     return [panel for panel in panels if select(results["records"], **panel.filters)]
 
@@ -53,27 +59,37 @@ def best_mode(records, panel):
     return best(finished, key=lambda runs: statistics.median(values(runs, panel.metric)), default=records)
 
 
+def choose_bars(panel, records):
+    """Returns the label, the tool and the records of each bar."""
+    bars = [
+        (TOOLS[tool].name, tool, best_mode(select(records, tool=tool, **panel.filters), panel)) for tool in TOOLS
+    ]
+    if go_runs := select(records, case=panel.filters["case"], mode="go"):
+        bars.insert(1, ("with Go", "millrace", go_runs))
+    return bars
+
+
 def draw_panel(axes, panel, records):
-    runs = {tool: best_mode(select(records, tool=tool, **panel.filters), panel) for tool in TOOLS}
-    largest = max((value for tool in TOOLS for value in values(runs[tool], panel.metric)), default=0) or 1
-    for row, tool in enumerate(TOOLS):
-        if finished := values(runs[tool], panel.metric):
+    bars = choose_bars(panel, records)
+    largest = max((value for _, _, runs in bars for value in values(runs, panel.metric)), default=0) or 1
+    for row, (_, tool, runs) in enumerate(bars):
+        if finished := values(runs, panel.metric):
             median = statistics.median(finished)
             axes.barh(row, median, height=0.68, color=COLORS[tool])
             axes.hlines(row, min(finished), max(finished), color=TEXT, linewidth=1)
             label = format_number(median)
-            if len(finished) < len(runs[tool]):
-                label += f" ({len(finished)}/{len(runs[tool])})"
+            if len(finished) < len(runs):
+                label += f" ({len(finished)}/{len(runs)})"
             axes.text(max(finished) + 0.04 * largest, row, label, va="center")
         else:
-            label = failure_of(runs[tool][0]) if runs[tool] else "not measured"
+            label = failure_of(runs[0]) if runs else "not measured"
             axes.text(0.03 * largest, row, label, va="center", color=MUTED, style="italic", size=9)
 
     direction = "more" if panel.more_is_better else "less"
     axes.set_title(panel.title, loc="left", x=-0.42, pad=17, size=10.5, weight="bold")
     axes.text(-0.42, 1.05, f"{panel.unit}, {direction} is better", transform=axes.transAxes, color=MUTED, size=9)
-    axes.set(xlim=(0, 1.42 * largest), ylim=(len(TOOLS) - 0.5, -0.5), xticks=[])
-    axes.set_yticks(range(len(TOOLS)), [tool.name for tool in TOOLS.values()], color=TEXT)
+    axes.set(xlim=(0, 1.42 * largest), ylim=(len(bars) - 0.5, -0.5), xticks=[])
+    axes.set_yticks(range(len(bars)), [label for label, _, _ in bars], color=TEXT)
     axes.tick_params(length=0)
     axes.spines[["top", "right", "bottom"]].set_visible(False)
     axes.spines["left"].set_color(MUTED)
@@ -88,7 +104,7 @@ def draw(results, path):
     note = (
         f"Median and range of {describe_runs(results)}. Each cluster and its client shared {results['cores']} "
         "cores of one machine.\nFor throughput, Ray and Dask use batches or a task per item, whichever is faster.\n"
-        "For faults, they use a task per item. These tasks sleep for 20 ms, and all timeouts are the defaults."
+        "In the last two rows, each tool is tuned for quick recovery, and runs its sleeping items one at a time."
     )
     with matplotlib.rc_context(STYLE):
         # The background is opaque, so that the chart is also legible on a dark page.

@@ -7,9 +7,10 @@ import socket
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
-from tools import HOST, PORT, TOOLS, Job
+from tools import HOST, PORT, REDIS_PORT, TOOLS, Job, Ray
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[3]
@@ -33,9 +34,17 @@ def wait_until(condition, what, seconds=SETUP_SECONDS, pause=POLL_SECONDS):
         time.sleep(pause)
 
 
-def is_scheduler_listening():
+def is_listening(port):
     with socket.socket() as probe:
-        return probe.connect_ex((HOST, PORT)) == 0
+        return probe.connect_ex((HOST, port)) == 0
+
+
+def check_results(job, results):
+    if len(results) != job.count:
+        raise WrongAnswer(f"{len(results)} results for {job.count} items")
+    for item, result in enumerate(results):
+        if result != item * item:
+            raise WrongAnswer(f"the result for item {item} is {result!r}")
 
 
 class CallLog:
@@ -64,10 +73,12 @@ class Cluster:
         self.tool, self.binary, self.folder, self.parent_cgroup = tool, binary, folder, parent_cgroup
         self.cgroup = self.scheduler = self.connection = None
         self.workers, self.processes = [], []
+        self.tuned = False
 
-    def start_client(self):
+    def start_client(self, tuned=False):
         """Discards any earlier cluster, and waits until a new client has imported its tool."""
         self.stop()
+        self.tuned = tuned
         self.folder.mkdir()
         (self.folder / "millrace").symlink_to(self.binary)
         self.cgroup = self.parent_cgroup.create_child(self.tool)
@@ -81,7 +92,8 @@ class Cluster:
         self.scheduler = self.start_process("scheduler", TOOLS[self.tool].scheduler_command)
 
     def add_worker(self):
-        self.workers.append(self.start_process("worker", TOOLS[self.tool].worker_command))
+        command_for = partial(TOOLS[self.tool].worker_command, tuned=self.tuned)
+        self.workers.append(self.start_process("worker", command_for))
 
     def start_process(self, role, command_for, **options):
         """Starts a command with a new folder and a log, and returns its cgroup."""
@@ -105,29 +117,40 @@ class Cluster:
             "MILLRACE_PROGRAM": str(self.binary),
             "RAY_AUTH_MODE": "disabled",
             "RAY_raylet_start_wait_time_s": str(SETUP_SECONDS),
+            **(TOOLS[self.tool].tuned_environment if self.tuned else {}),
         }
 
     def start(self, workers):
         """Starts the scheduler and the workers for a new client, and waits until all are attached."""
+        is_tuned_ray = self.tool == "ray" and self.tuned
+        if is_tuned_ray:
+            self.start_process("redis", Ray.redis_command)
+            wait_until(lambda: is_listening(REDIS_PORT), "Redis to listen")
+
         self.start_scheduler()
-        scheduler_command = self.processes[-1]
-        wait_until(is_scheduler_listening, "the scheduler to listen")
+        node_commands = [self.processes[-1]]
+        wait_until(lambda: is_listening(PORT), "the scheduler to listen")
+        if is_tuned_ray:
+            self.start_process("node", Ray.client_node_command)
+            node_commands.append(self.processes[-1])
         for _ in range(workers):
             self.add_worker()
+
         if self.tool == "ray":
-            # The command exits once the head is complete. Until then, the client might attach to a worker's node.
-            scheduler_command.wait(SETUP_SECONDS)
-        self.call("connect")
+            # A command exits once its node is complete. Until then, the client might attach to a worker's node.
+            for command in node_commands:
+                command.wait(SETUP_SECONDS)
+        self.call("connect", self.tuned)
         self.wait_for_workers()
 
     def wait_for_workers(self):
         count = len(self.workers)
         wait_until(lambda: self.call("count_workers") == count, f"{count} workers to attach", pause=0.05)
 
-    def ensure_workers(self, workers):
+    def ensure_workers(self, workers, tuned=False):
         """Ensures that this many workers are attached and warmed up. It reuses a cluster that can grow."""
-        if not self.workers or len(self.workers) > workers:
-            self.start_client()
+        if not self.workers or len(self.workers) > workers or tuned != self.tuned:
+            self.start_client(tuned)
             self.start(workers)
         elif len(self.workers) < workers:
             while len(self.workers) < workers:
@@ -147,8 +170,8 @@ class Cluster:
 
         wait_until(has_used_every_worker, "every worker to run a task")
 
-    def call(self, method):
-        self.connection.send((method, ()))
+    def call(self, method, *arguments):
+        self.connection.send((method, arguments))
         return self.receive(SETUP_SECONDS)[0]
 
     def receive(self, limit):
@@ -163,8 +186,8 @@ class Cluster:
             raise ClientFailed(error)
         return result, seconds
 
-    def submit(self, job):
-        self.connection.send(("run", (job,)))
+    def submit(self, job, method="run"):
+        self.connection.send((method, (job,)))
 
     def has_response(self):
         return self.connection.poll()
@@ -172,15 +195,11 @@ class Cluster:
     def wait_and_check_results(self, job, limit):
         """Checks every result of the submitted job, and returns the seconds from submission to the last."""
         results, seconds = self.receive(limit)
-        if len(results) != job.count:
-            raise WrongAnswer(f"{len(results)} results for {job.count} items")
-        for item, result in enumerate(results):
-            if result != item * item:
-                raise WrongAnswer(f"the result for item {item} is {result!r}")
+        check_results(job, results)
         return seconds
 
-    def run(self, job):
-        self.submit(job)
+    def run(self, job, method="run"):
+        self.submit(job, method)
         return self.wait_and_check_results(job, SETUP_SECONDS)
 
     def log_tails(self):

@@ -10,7 +10,7 @@ import time
 from functools import partial
 from typing import NamedTuple
 
-from cluster import CallLog, ClientFailed, WrongAnswer, wait_until
+from cluster import CallLog, ClientFailed, WrongAnswer, check_results, wait_until
 from tools import Job
 
 CORES = len(os.sched_getaffinity(0))
@@ -42,14 +42,18 @@ RESTART_SECONDS = 1
 JOB_TIMEOUT_SECONDS = 90  # a client can hang forever after a fault
 
 LATENCY_JOBS, LATENCY_WARM_UPS = 11, 3
+FIRST_RESULT_TASKS = 1000
 
 
 def overhead_measurements(cluster, flags):
     row = {"workers": SMALL_CLUSTER}
     yield {**row, "case": "start"}, partial(measure_start, cluster)
-    yield {**row, "case": "latency", "mode": "default"}, partial(measure_latency, cluster, keep_warm=False)
+    latency = partial(measure_latency, cluster)
+    yield {**row, "case": "latency", "mode": "default"}, partial(latency, Job(1, 0))
     if cluster.tool == "millrace":
-        yield {**row, "case": "latency", "mode": "keep_warm"}, partial(measure_latency, cluster, keep_warm=True)
+        yield {**row, "case": "latency", "mode": "keep_warm"}, partial(latency, Job(1, 0, keep_warm=True))
+        yield {**row, "case": "latency", "mode": "go"}, partial(latency, Job(1, 0), "run_go_function")
+    yield {**row, "case": "first_result"}, partial(measure_first_result, cluster)
     yield {**row, "case": "memory"}, partial(measure_memory, cluster)
 
 
@@ -64,11 +68,19 @@ def measure_start(cluster):
     return metrics
 
 
-def measure_latency(cluster, keep_warm):
+def measure_latency(cluster, job, method="run"):
     cluster.ensure_workers(SMALL_CLUSTER)
-    job = Job(1, 0, keep_warm=keep_warm)
-    samples = [cluster.run(job) for _ in range(LATENCY_WARM_UPS + LATENCY_JOBS)][LATENCY_WARM_UPS:]
+    samples = [cluster.run(job, method) for _ in range(LATENCY_WARM_UPS + LATENCY_JOBS)][LATENCY_WARM_UPS:]
     return {"milliseconds": 1000 * statistics.median(samples)}
+
+
+def measure_first_result(cluster):
+    """Measures from a long job's submission until its client has the result of the first item."""
+    cluster.ensure_workers(SMALL_CLUSTER)
+    job = Job(FIRST_RESULT_TASKS, FAULT_TASK_SECONDS)
+    seconds, results = cluster.call("time_first_result", job)
+    check_results(job, results)
+    return {"milliseconds": 1000 * seconds}
 
 
 def measure_memory(cluster):
@@ -83,15 +95,19 @@ def measure_memory(cluster):
 
 def fault_measurements(cluster, flags):
     count = max(SMALL_CLUSTER, round(FAULT_TASKS * flags.size))
-    for fault in FAULTS:
-        yield {"case": fault, "workers": SMALL_CLUSTER, "count": count}, partial(measure_fault, cluster, fault, count)
+    for mode in "default", "tuned":
+        for fault in FAULTS:
+            row = {"case": fault, "mode": mode, "workers": SMALL_CLUSTER, "count": count}
+            yield row, partial(measure_fault, cluster, fault, count, tuned=mode == "tuned")
 
 
-def measure_fault(cluster, fault, count):
+def measure_fault(cluster, fault, count, tuned):
     """Runs a job with a fault. Ray and Dask get one task per item, because that repeats the least work."""
-    cluster.ensure_workers(SMALL_CLUSTER)
+    cluster.ensure_workers(SMALL_CLUSTER, tuned)
     call_log = CallLog(cluster.folder / "call_log")
     job = Job(count, FAULT_TASK_SECONDS, call_log=str(call_log.path))
+    if tuned and cluster.tool == "millrace":
+        job = job._replace(batch_size=1)
 
     start = time.monotonic()
     cluster.submit(job)

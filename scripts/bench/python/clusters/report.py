@@ -2,7 +2,15 @@
 
 import statistics
 
-from measurements import FAULT_AFTER, FAULT_TASK_SECONDS, FAULTS, MAX_SEPARATE_TASKS, RESTART_SECONDS, TASKS
+from measurements import (
+    FAULT_AFTER,
+    FAULT_TASK_SECONDS,
+    FAULTS,
+    FIRST_RESULT_TASKS,
+    MAX_SEPARATE_TASKS,
+    RESTART_SECONDS,
+    TASKS,
+)
 from tools import TOOLS
 
 MODES = {"default": "", "items": ", a task per item", "batches": ", batches"}
@@ -101,24 +109,24 @@ def faults_section(records):
 
     def table_of(metric):
         rows = [
-            [label, *(cell(select(records, case=fault, tool=tool), metric) for tool in tools)]
+            [label, mode, *(cell(select(records, case=fault, mode=mode, tool=tool), metric) for tool in tools)]
             for fault, label in FAULTS.items()
+            for mode in ("default", "tuned")
         ]
-        return table(["fault", *(TOOLS[tool].name for tool in tools)], rows)
+        return table(["fault", "settings", *(TOOLS[tool].name for tool in tools)], rows)
 
     yield (
         f"Seconds for {count:,} sleeping tasks of {1000 * FAULT_TASK_SECONDS:g} ms on {records[0]['workers']} "
-        f"workers, with a fault after {FAULT_AFTER * count:,.0f} tasks. Ray and Dask run a task per item:"
+        f"workers, with a fault after {FAULT_AFTER * count:,.0f} tasks. Ray and Dask run a task per item, and a "
+        f"killed scheduler is restarted after {RESTART_SECONDS} s:"
     )
     yield table_of("seconds")
     yield "Calls that were repeated in these jobs:"
     yield table_of("repeated")
-    yield "A frozen worker never resumes, so that row mostly measures each tool's default timeout:"
-    yield "\n".join(f"- {TOOLS[tool].name}: {TOOLS[tool].freeze_timeout}." for tool in tools)
-    yield (
-        f"The scheduler is restarted after {RESTART_SECONDS} s. "
-        "Ray's optional fault tolerance for its head, for example with Redis, was not used."
-    )
+    yield "A frozen worker never resumes, so with default settings that row mostly measures a timeout:"
+    yield "\n".join(f"- {TOOLS[tool].name}: {TOOLS[tool].default_timeout}." for tool in tools)
+    yield "The tuned settings are:"
+    yield "\n".join(f"- {TOOLS[tool].name}: {TOOLS[tool].tuning}." for tool in tools)
 
 
 def overhead_section(records):
@@ -131,6 +139,8 @@ def overhead_section(records):
             ("an idle worker with Python loaded, MB of PSS", "megabytes", {"case": "memory"}),
             ("a job of one item, ms", "milliseconds", {"case": "latency", "mode": "default"}),
             ("the same with `keep_warm`, ms", "milliseconds", {"case": "latency", "mode": "keep_warm"}),
+            ("the same with a Go function, over gRPC, ms", "milliseconds", {"case": "latency", "mode": "go"}),
+            (f"the first of {FIRST_RESULT_TASKS:,} results, ms", "milliseconds", {"case": "first_result"}),
         ]
     ]
     yield f"The overhead of a cluster with {records[0]['workers']} workers:"

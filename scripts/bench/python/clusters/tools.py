@@ -2,6 +2,9 @@
 
 The static methods return commands, whose working directory is the cluster's folder. An instance exists only
 in the client's process, and imports only its own tool.
+
+A *tuned* cluster is configured to recover from faults quickly. All of its processes get the tool's
+`tuned_environment`. The tuned timeouts are close to the few seconds that Millrace's gossip needs by default.
 """
 
 import subprocess
@@ -11,6 +14,8 @@ from workload import work, work_on_batch
 
 HOST, PORT = "127.0.0.1", 7500
 SCHEDULER = f"{HOST}:{PORT}"
+REDIS_PORT = 6379
+CLIENT_HOST = "127.0.0.2"  # Ray's client chooses its node by the address
 
 
 class Job(NamedTuple):
@@ -20,7 +25,7 @@ class Job(NamedTuple):
     seconds: float
     computes: bool = False
     call_log: str = ""
-    batch_size: int = 1  # the items in each task of Ray or Dask; Millrace chooses its own batches
+    batch_size: int | None = None  # by default, Millrace chooses, and Ray and Dask run a task per item
     keep_warm: bool = False  # only for Millrace, because Ray and Dask always keep their processes
 
     @property
@@ -34,23 +39,25 @@ class Job(NamedTuple):
 
 class Millrace:
     name = "Millrace"
-    freeze_timeout = "gossip's failure detector, or else `--lease` after 10 s"
+    default_timeout = "gossip's failure detector, or else `--lease` after 10 s"
+    tuning = "one record per batch (`batch_records=1`), with the default timeouts"
+    tuned_environment = {}
 
     @staticmethod
     def scheduler_command(folder):
         return ["millrace", "coordinator", f"--listen={SCHEDULER}", "--store=store"]
 
     @staticmethod
-    def worker_command(folder):
+    def worker_command(folder, tuned):
         flags = ["--slots=1", "--allow-command=python3", "--sandbox=off", f"--temp-dir={folder}"]
         return ["millrace", "worker", f"--join={HOST}:{PORT + 1}", *flags]
 
     def __init__(self):
         import millrace
 
-        self.millrace = millrace
+        self.millrace, self.stub = millrace, None
 
-    def connect(self):
+    def connect(self, tuned):
         self.client = self.millrace.connect(SCHEDULER, quiet=True)
 
     def count_workers(self):
@@ -58,23 +65,54 @@ class Millrace:
         return listing.stdout.count(b"WORKER_STATE_READY")
 
     def run(self, job):
+        return list(self.results(job))
+
+    def results(self, job):
         options = {"keep_warm": "10m"} if job.keep_warm else {}
-        return list(self.client.map(work, range(job.count), args=job.arguments, **options))
+        if job.batch_size:
+            options["batch_records"] = job.batch_size
+        return self.client.map(work, range(job.count), args=job.arguments, **options)
+
+    def run_go_function(self, job):
+        """Does the job's work in a Go function, which it calls through the generated gRPC stubs."""
+        import grpc
+        from millrace.v1 import job_pb2, job_service_pb2, job_service_pb2_grpc
+
+        self.stub = self.stub or job_service_pb2_grpc.JobServiceStub(grpc.insecure_channel(SCHEDULER))
+        source = job_pb2.Source(records=map(str, range(job.count)))
+        spec = job_pb2.JobSpec(source=source, stages=[job_pb2.Stage(function="square")])
+        submitted = self.stub.SubmitJob(job_service_pb2.SubmitJobRequest(spec=spec))
+        chunks = self.stub.ReadResult(job_service_pb2.ReadResultRequest(id=submitted.job.id))
+        return [int(line) for line in b"".join(chunk.data for chunk in chunks).split()]
 
 
 class Ray:
     name = "Ray"
-    freeze_timeout = (
+    default_timeout = (
         "`health_check_failure_threshold`, which is 5 checks. They are 3 s apart (`health_check_period_ms`), which "
         "also delays the recovery from a kill, and each waits 10 s for a frozen node (`health_check_timeout_ms`)"
     )
+    tuning = (
+        "a node is dead after 3 failed health checks, which are 0.5 s apart and each wait 0.5 s, and gRPC's keepalives "
+        "break a silent connection after 3 s. The head keeps its state in Redis, which is never killed, and the client "
+        "has a node of its own so that it outlives the head"
+    )
+    tuned_environment = {
+        "RAY_health_check_initial_delay_ms": "0",
+        "RAY_health_check_period_ms": "500",
+        "RAY_health_check_timeout_ms": "500",
+        "RAY_health_check_failure_threshold": "3",
+        "RAY_grpc_client_keepalive_time_ms": "1000",
+        "RAY_grpc_client_keepalive_timeout_ms": "2000",
+        "RAY_REDIS_ADDRESS": f"{HOST}:{REDIS_PORT}",
+    }
 
     @staticmethod
-    def node_command(folder, *flags):
+    def node_command(folder, *flags, host=HOST):
         # Without --block, no Python process of the command remains to count against the node's memory.
         # Nodes on one machine would compete for ports and socket names, so each gets free ports and a folder.
         return [
-            *("ray", "start", f"--node-ip-address={HOST}", f"--temp-dir={folder}", "--disable-usage-stats"),
+            *("ray", "start", f"--node-ip-address={host}", f"--temp-dir={folder}", "--disable-usage-stats"),
             *("--object-store-memory=100000000", "--min-worker-port=0", "--max-worker-port=0", *flags),
         ]
 
@@ -83,41 +121,63 @@ class Ray:
         return Ray.node_command(folder, "--head", f"--port={PORT}", "--num-cpus=0", "--include-dashboard=false")
 
     @staticmethod
-    def worker_command(folder):
+    def worker_command(folder, tuned):
         return Ray.node_command(folder, f"--address={SCHEDULER}", "--num-cpus=1")
+
+    @staticmethod
+    def client_node_command(folder):
+        return Ray.node_command(folder, f"--address={SCHEDULER}", "--num-cpus=0", host=CLIENT_HOST)
+
+    @staticmethod
+    def redis_command(folder):
+        return ["redis-server", "--port", str(REDIS_PORT), "--dir", folder, "--appendonly", "yes"]
 
     def __init__(self):
         import ray
 
         self.ray, self.work, self.work_on_batch = ray, ray.remote(work), ray.remote(work_on_batch)
 
-    def connect(self):
-        self.ray.init(address=SCHEDULER, log_to_driver=False)
+    def connect(self, tuned):
+        self.ray.init(address=SCHEDULER, log_to_driver=False, _node_ip_address=CLIENT_HOST if tuned else HOST)
 
     def count_workers(self):
         return sum(node["Alive"] and "CPU" in node["Resources"] for node in self.ray.nodes())
 
     def run(self, job):
         # Ray sends a small result to the client as soon as its task ends, so one `get` loses nothing.
-        if job.batch_size == 1:
+        if not job.batch_size:
             return self.ray.get([self.work.remote(item, *job.arguments) for item in range(job.count)])
         batches = self.ray.get([self.work_on_batch.remote(batch, *job.arguments) for batch in job.batches()])
         return [result for batch in batches for result in batch]
 
+    def results(self, job):
+        for reference in [self.work.remote(item, *job.arguments) for item in range(job.count)]:
+            yield self.ray.get(reference)
+
 
 class Dask:
     name = "Dask"
-    freeze_timeout = (
+    default_timeout = (
         "`distributed.scheduler.worker-ttl`, 5 minutes, so the benchmark gives up before Dask would recover"
     )
+    tuning = (
+        "`worker-ttl` is 5 s, which is the shortest that Dask applies, connecting times out after 3 s, and workers "
+        "have no nanny. Dask has no setting that lets a job outlive its scheduler"
+    )
+    tuned_environment = {
+        "DASK_DISTRIBUTED__SCHEDULER__WORKER_TTL": "5s",
+        "DASK_DISTRIBUTED__COMM__TIMEOUTS__CONNECT": "3s",
+    }
 
     @staticmethod
     def scheduler_command(folder):
         return ["dask", "scheduler", f"--host={HOST}", f"--port={PORT}", "--no-dashboard"]
 
     @staticmethod
-    def worker_command(folder):
-        flags = "--nworkers=1", "--nthreads=1", "--no-dashboard", f"--local-directory={folder}"
+    def worker_command(folder, tuned):
+        flags = ["--nworkers=1", "--nthreads=1", "--no-dashboard", f"--local-directory={folder}"]
+        if tuned:
+            flags.append("--no-nanny")  # or the scheduler would wait 30 s for the frozen nanny to restart its worker
         return ["dask", "worker", f"tcp://{SCHEDULER}", f"--host={HOST}", *flags]
 
     def __init__(self):
@@ -125,7 +185,7 @@ class Dask:
 
         self.distributed = distributed
 
-    def connect(self):
+    def connect(self, tuned):
         self.client = self.distributed.Client(f"tcp://{SCHEDULER}")
 
     def count_workers(self):
@@ -133,12 +193,17 @@ class Dask:
 
     def run(self, job):
         arguments = {"seconds": job.seconds, "computes": job.computes, "call_log": job.call_log}
-        if job.batch_size > 1:
+        if job.batch_size:
             batches = self.client.gather(self.client.map(work_on_batch, job.batches(), pure=False, **arguments))
             return [result for batch in batches for result in batch]
         futures = self.client.map(work, range(job.count), pure=False, **arguments)
         # One `gather` is cheaper, so only the jobs that may lose a worker collect results one by one.
         return self.collect_as_completed(futures) if job.call_log else self.client.gather(futures)
+
+    def results(self, job):
+        arguments = {"seconds": job.seconds, "computes": job.computes, "call_log": job.call_log}
+        for future in self.client.map(work, range(job.count), pure=False, **arguments):
+            yield future.result()
 
     def collect_as_completed(self, futures):
         """Fetches and releases each result at once, or Dask would recompute all results of a lost worker."""

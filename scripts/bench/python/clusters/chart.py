@@ -65,7 +65,7 @@ def choose_bars(panel, records):
         (TOOLS[tool].name, tool, best_mode(select(records, tool=tool, **panel.filters), panel)) for tool in TOOLS
     ]
     if go_runs := select(records, case=panel.filters["case"], mode="go"):
-        bars.insert(1, ("with Go", "millrace", go_runs))
+        bars.insert(1, ("Millrace, Go", "millrace", go_runs))
     return bars
 
 
@@ -90,7 +90,7 @@ def draw_panel(axes, panel, records):
     axes.text(-0.42, 1.05, f"{panel.unit}, {direction} is better", transform=axes.transAxes, color=MUTED, size=9)
     axes.set(xlim=(0, 1.42 * largest), ylim=(len(bars) - 0.5, -0.5), xticks=[])
     axes.set_yticks(range(len(bars)), [label for label, _, _ in bars], color=TEXT)
-    axes.tick_params(length=0)
+    axes.tick_params(length=0, labelsize=9)
     axes.spines[["top", "right", "bottom"]].set_visible(False)
     axes.spines["left"].set_color(MUTED)
 
@@ -100,10 +100,11 @@ def draw(results, path):
     if not (panels := choose_panels(results)):
         return False
     rows = -(-len(panels) // COLUMNS)
-    height = 1.5 * rows + 0.8  # inches, like the other lengths
+    height = 1.5 * rows + 1  # inches, like the other lengths
     note = (
         f"Median and range of {describe_runs(results)}. Each cluster and its client shared {results['cores']} "
         "cores of one machine.\nFor throughput, Ray and Dask use batches or a task per item, whichever is faster.\n"
+        "“Millrace, Go” calls a Go function through gRPC stubs. All other bars run the same Python function.\n"
         "In the last two rows, each tool is tuned for quick recovery, and runs its sleeping items one at a time."
     )
     with matplotlib.rc_context(STYLE):

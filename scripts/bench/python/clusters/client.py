@@ -12,15 +12,6 @@ from multiprocessing.connection import Connection
 from tools import TOOLS
 
 
-def time_first_result(tool, job):
-    """Returns the seconds until a job's first result has arrived, and all results."""
-    start = time.monotonic()
-    results = iter(tool.results(job))
-    first = next(results)
-    seconds = time.monotonic() - start
-    return seconds, [first, *results]
-
-
 def serve(tool, connection):
     """Answers each request with the result of a method, its duration and any error."""
     connection.send((None, 0, None))  # the tool has been imported
@@ -28,10 +19,7 @@ def serve(tool, connection):
         method, arguments = connection.recv()
         start = time.monotonic()
         try:
-            if method == "time_first_result":
-                result = time_first_result(tool, *arguments)
-            else:
-                result = getattr(tool, method)(*arguments)
+            result = getattr(tool, method)(*arguments)
         except BaseException as error:  # Dask's cancellations are not Exceptions
             traceback.print_exc()
             connection.send((None, 0, f"{type(error).__name__}: {error}"))

@@ -4,16 +4,19 @@ The static methods return commands, whose working directory is the cluster's fol
 in the client's process, and imports only its own tool.
 
 A *tuned* cluster is configured to recover from faults quickly. All of its processes get the tool's
-`tuned_environment`. The tuned timeouts are close to the few seconds that Millrace's gossip needs by default.
+`tuned_environment`.
 """
 
 import subprocess
+import time
+from collections import deque
 from typing import NamedTuple
 
 from workload import work, work_on_batch
 
 HOST, PORT = "127.0.0.1", 7500
 SCHEDULER = f"{HOST}:{PORT}"
+MAX_PENDING_TASKS = 12  # enough to keep a small cluster busy
 REDIS_PORT = 6379
 CLIENT_HOST = "127.0.0.2"  # Ray's client chooses its node by the address
 
@@ -37,11 +40,31 @@ class Job(NamedTuple):
         return [items[first : first + self.batch_size] for first in items[:: self.batch_size]]
 
 
-class Millrace:
+def in_window(submit, wait, count):
+    """Yields the results of tasks in order. It limits the pending tasks, so that submitting delays no result."""
+    pending = deque()
+    for item in range(count):
+        pending.append(submit(item))
+        if len(pending) == MAX_PENDING_TASKS:
+            yield wait(pending.popleft())
+    yield from map(wait, pending)
+
+
+class Tool:
+    tuned_environment = {}
+
+    def time_first_result(self, job):
+        """Returns the seconds until a job's first result has arrived, and all results."""
+        start = time.monotonic()
+        results = iter(self.results(job))
+        first = next(results)
+        return time.monotonic() - start, [first, *results]
+
+
+class Millrace(Tool):
     name = "Millrace"
     default_timeout = "gossip's failure detector, or else `--lease` after 10 s"
     tuning = "one record per batch (`batch_records=1`), with the default timeouts"
-    tuned_environment = {}
 
     @staticmethod
     def scheduler_command(folder):
@@ -74,7 +97,7 @@ class Millrace:
         return self.client.map(work, range(job.count), args=job.arguments, **options)
 
     def run_go_function(self, job):
-        """Does the job's work in a Go function, which it calls through the generated gRPC stubs."""
+        """Squares the job's items in a Go function, which it calls through the generated gRPC stubs."""
         import grpc
         from millrace.v1 import job_pb2, job_service_pb2, job_service_pb2_grpc
 
@@ -86,24 +109,25 @@ class Millrace:
         return [int(line) for line in b"".join(chunk.data for chunk in chunks).split()]
 
 
-class Ray:
+class Ray(Tool):
     name = "Ray"
     default_timeout = (
         "`health_check_failure_threshold`, which is 5 checks. They are 3 s apart (`health_check_period_ms`), which "
         "also delays the recovery from a kill, and each waits 10 s for a frozen node (`health_check_timeout_ms`)"
     )
     tuning = (
-        "a node is dead after 3 failed health checks, which are 0.5 s apart and each wait 0.5 s, and gRPC's keepalives "
-        "break a silent connection after 3 s. The head keeps its state in Redis, which is never killed, and the client "
-        "has a node of its own so that it outlives the head"
+        "a node is dead after 3 failed health checks, which are 1 s apart and each wait 1 s, and gRPC's keepalives "
+        "break a silent connection before that. The head keeps its state in Redis, which is never killed, and the "
+        "client has a node of its own so that it outlives the head. If Ray opens a new connection to a frozen node, "
+        "it still waits for gRPC's timeout of 20 s, for which we found no setting"
     )
     tuned_environment = {
         "RAY_health_check_initial_delay_ms": "0",
-        "RAY_health_check_period_ms": "500",
-        "RAY_health_check_timeout_ms": "500",
+        "RAY_health_check_period_ms": "1000",
+        "RAY_health_check_timeout_ms": "1000",
         "RAY_health_check_failure_threshold": "3",
-        "RAY_grpc_client_keepalive_time_ms": "1000",
-        "RAY_grpc_client_keepalive_timeout_ms": "2000",
+        "RAY_grpc_client_keepalive_time_ms": "500",
+        "RAY_grpc_client_keepalive_timeout_ms": "1000",
         "RAY_REDIS_ADDRESS": f"{HOST}:{REDIS_PORT}",
     }
 
@@ -151,21 +175,20 @@ class Ray:
         return [result for batch in batches for result in batch]
 
     def results(self, job):
-        for reference in [self.work.remote(item, *job.arguments) for item in range(job.count)]:
-            yield self.ray.get(reference)
+        return in_window(lambda item: self.work.remote(item, *job.arguments), self.ray.get, job.count)
 
 
-class Dask:
+class Dask(Tool):
     name = "Dask"
     default_timeout = (
         "`distributed.scheduler.worker-ttl`, 5 minutes, so the benchmark gives up before Dask would recover"
     )
     tuning = (
-        "`worker-ttl` is 5 s, which is the shortest that Dask applies, connecting times out after 3 s, and workers "
+        "`worker-ttl` is 0.5 s, although Dask always waits at least 5 s. Connecting times out after 3 s, and workers "
         "have no nanny. Dask has no setting that lets a job outlive its scheduler"
     )
     tuned_environment = {
-        "DASK_DISTRIBUTED__SCHEDULER__WORKER_TTL": "5s",
+        "DASK_DISTRIBUTED__SCHEDULER__WORKER_TTL": "500ms",
         "DASK_DISTRIBUTED__COMM__TIMEOUTS__CONNECT": "3s",
     }
 
@@ -201,9 +224,10 @@ class Dask:
         return self.collect_as_completed(futures) if job.call_log else self.client.gather(futures)
 
     def results(self, job):
-        arguments = {"seconds": job.seconds, "computes": job.computes, "call_log": job.call_log}
-        for future in self.client.map(work, range(job.count), pure=False, **arguments):
-            yield future.result()
+        def submit(item):
+            return self.client.submit(work, item, *job.arguments, pure=False)
+
+        return in_window(submit, self.distributed.Future.result, job.count)
 
     def collect_as_completed(self, futures):
         """Fetches and releases each result at once, or Dask would recompute all results of a lost worker."""

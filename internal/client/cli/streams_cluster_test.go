@@ -3,6 +3,7 @@ package cli
 import (
 	"fmt"
 	"io"
+	"os/signal"
 	"slices"
 	"strings"
 	"syscall"
@@ -47,8 +48,8 @@ func (p *liveClient) awaitExit() commandResult {
 	return commandResult{string(rest), p.Log.String(), status}
 }
 
-func (p *liveClient) interrupt(signal syscall.Signal) commandResult {
-	p.Signal(signal)
+func (p *liveClient) interrupt(by syscall.Signal) commandResult {
+	p.Signal(by)
 	return p.awaitExit()
 }
 
@@ -98,9 +99,12 @@ func TestSubmitFollow_PrintsWhatRunPrints(t *testing.T) {
 
 func TestSubmitFollow_CancelsJobWhoseInputIsCutShort(t *testing.T) {
 	c := startClusterWithBooks(t)
-	for _, signal := range []syscall.Signal{syscall.SIGTERM, syscall.SIGHUP} {
-		got := c.startClient(followStdin()...).exchange("a\n", "a\n").interrupt(signal)
-		c.want(got, 128+int(signal), "", "interrupted")
+	for _, by := range []syscall.Signal{syscall.SIGTERM, syscall.SIGHUP} {
+		if signal.Ignored(by) { // as under nohup, and the client would inherit that
+			continue
+		}
+		got := c.startClient(followStdin()...).exchange("a\n", "a\n").interrupt(by)
+		c.want(got, 128+int(by), "", "interrupted")
 		c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
 	}
 

@@ -1,3 +1,3 @@
 package attacks
 
-import _ "github.com/millrace/millrace/internal/tests/testdrivers" // these tests use SQL or buckets
+import _ "github.com/millrace/millrace/worker/drivers/all" // hostile jobs use every connector, and would otherwise wait for it

@@ -55,6 +55,19 @@ func (l *Ledger) logAtMostOnceStart(lease *lease) {
 	})
 }
 
+// hasOtherAtMostOnceStart reports whether the log says that another lease has started on a part of the range. The given
+// lease has then ended without running the user's code, for example because its worker lacked the program. It must not
+// be adopted, because logging its failure again would erase that start, and the batch could run a second time.
+func (s *stage) hasOtherAtMostOnceStart(fence model.Fence, r model.Range) bool {
+	starts := &s.durable.StartedAtMostOnceBatches
+	for _, span := range starts.List[starts.FirstEndingAfter(r.From):] {
+		if span.From < r.To && model.FenceFromProto(span.Value.Fence) != fence {
+			return true
+		}
+	}
+	return false
+}
+
 // inheritAtMostOnceAttempts collects the attempts of a job whose start an earlier leader has logged.
 func (l *Ledger) inheritAtMostOnceAttempts(job *job) {
 	for _, stage := range job.openStages {

@@ -74,6 +74,9 @@ func (l *Ledger) prepareBatchForAdoption(worker *workers.Worker, held *workpb.He
 	}
 
 	stage := l.stageForRange(heldRange)
+	if stage.hasOtherAtMostOnceStart(fence, heldRange) {
+		return nil
+	}
 	l.shrinkBatchToReportedLease(stage, held)
 	var batch *batch
 	switch known := stage.batches.FindExact(heldRange.From, heldRange.To); {

@@ -118,7 +118,12 @@ func (m *Machine) dropTimedOutConnection() {
 		return
 	}
 
-	half := min(maxOverloadBackoff, maxReconnectBackoff<<min(timeouts, maxBackoffDoublings)) / 2
+	limit := min(maxOverloadBackoff, maxReconnectBackoff<<min(timeouts, maxBackoffDoublings))
+	if c.hasEverAttached() {
+		// A leader that has been frozen waits one lease duration for its workers, so return well within that time.
+		limit = min(limit, c.leaseDuration/2)
+	}
+	half := limit / 2
 	c.consecutiveTimeouts = timeouts
 	c.phaseDeadline = m.now.Add(half + m.randomDurationUpTo(half))
 }

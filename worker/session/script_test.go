@@ -123,6 +123,8 @@ func parseResponse(t *testing.T, words []string) CoordinatorResponse {
 			term = uint64(parseInt(t, value))
 		case "attached":
 			r.Attached = &AttachResponse{LeaderTerm: term, LeaseDuration: 10 * time.Second, HeartbeatInterval: time.Second, LeasesToKeep: fences(value)}
+		case "lease": // must follow "attached"
+			r.Attached.LeaseDuration = time.Duration(parseInt(t, value)) * time.Second
 		case "grant": // each grant has the form lease*slots; a slot-sharing lease has 0 slots
 			r.Grants = parseList(value, func(s string) Lease {
 				fence, slots, _ := strings.Cut(s, "*")

@@ -36,8 +36,7 @@ const (
 	maxUnackedOutcomeBytes = 64 << 20
 	// minReconnectBackoff and maxReconnectBackoff are the initial and the maximum reconnect backoff.
 	minReconnectBackoff, maxReconnectBackoff = 100 * time.Millisecond, time.Second
-	// maxOverloadBackoff is the maximum reconnect backoff after attempts that timed out. It is well below the default
-	// lease duration, so that a worker returns in time to keep its leases once the coordinator has recovered.
+	// maxOverloadBackoff is the maximum reconnect backoff after attempts that timed out.
 	maxOverloadBackoff = 4 * time.Second
 	// maxBackoffDoublings keeps the computation of a backoff from overflowing.
 	maxBackoffDoublings = 16

@@ -68,7 +68,8 @@ func (ck *checker) checkNoRegrantInFailover(l *leader, r model.Range) {
 		sameStage := o.Job == r.Job && o.Stage == r.Stage
 		return sameStage && o.From < r.To && r.From < o.To
 	}
-	adopted := func(x placement.LeaseView) bool { return overlaps(x.Range) && x.Age > 0 }
+	// The leader may speculate in the very step in which it adopts a lease, whose age is then still zero.
+	adopted := func(x placement.LeaseView) bool { return overlaps(x.Range) && (x.Age > 0 || x.Fence.Term < l.term) }
 
 	// The leader knows of a running lease for this range, so the new grant is speculative, which is allowed.
 	if slices.ContainsFunc(l.ledger.JobLeaseViews(r.Job, math.MaxInt, 0), adopted) {

@@ -22,7 +22,7 @@ const revenueJob = `name: Revenue by country
 source: {files: [orders/*.txt]}
 stages:
   - name: parse
-    command: sh -c '. "${0%/*}/../parse.sh"' {}
+    command: sh %q {}
     command_options: {output_format: csv}
     columns: country VARCHAR, price INTEGER
   - name: revenue
@@ -40,10 +40,10 @@ func (w *testEnv) writeOrders() (files int) {
 		w.write(fmt.Sprintf("orders/%d-%02d.txt", 2024+3*i/files, i), strings.Repeat("Japan 30\nBrazil 22\nKenya 17\nNorway 9\n", 100))
 	}
 	w.write("parse.sh", pace+`
-case ${0##*/} in 2026-*) until [ -e "${0%/*}/../go" ]; do sleep 0.2; done; esac
-echo "read ${0##*/}" >&2
-tr ' ' , <"$0"`)
-	w.write("revenue.yaml", revenueJob)
+case ${1##*/} in 2026-*) until [ -e "${1%/*}/../go" ]; do sleep 0.2; done; esac
+echo "read ${1##*/}" >&2
+tr ' ' , <"$1"`)
+	w.write("revenue.yaml", fmt.Sprintf(revenueJob, w.path("parse.sh")))
 	return files
 }
 

@@ -174,7 +174,7 @@ func TestBucket_FetchesSmallObjectsConcurrently(t *testing.T) {
 			for i := range objects {
 				s3.put(fmt.Sprintf("logs/%d/%d.json", i/5000, i), fmt.Sprintf("{\"n\": %d}\n", i))
 			}
-			const afterPlanning, atOnce = 200, 64
+			const afterPlanning, atOnce = 200, 48 // fewer than the job may send, because requests can overtake each other
 			var arrived atomic.Int64
 			enough := make(chan struct{})
 			// Block the requests until enough of them run at once. If the job read the objects one by one, it

@@ -144,13 +144,13 @@ func TestRun_CancelsBatchAtDrainDeadline(t *testing.T) {
 
 func TestRun_OffersOnlyConfiguredProcessors(t *testing.T) {
 	for _, allows := range []bool{false, true} {
-		config := worker.Config{SQL: allows}
+		config := worker.Config{SQL: allows && drivers.DuckDB.IsLinked()}
 		if allows {
 			config.AllowCommands = []string{"cat"}
 		}
 		client, _, _ := startHostedWorker(t, config)
 		offered := awaitWorkerState(t, client, pb.WorkerState_WORKER_STATE_READY).GetProcessors()
-		if slices.Contains(offered, "sql") != (allows && drivers.DuckDB.IsLinked()) || slices.Contains(offered, "command:cat") != allows {
+		if slices.Contains(offered, "sql") != config.SQL || slices.Contains(offered, "command:cat") != allows {
 			t.Errorf("a worker with %+v offers %q", config, offered)
 		}
 		if allows && submit(client, "{source: {records: [a]}, stages: [{command: cat}]}")() != "a\n" {

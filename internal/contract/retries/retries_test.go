@@ -53,7 +53,7 @@ func TestDecide(t *testing.T) {
 		"stale":       {EarlierJob{Status: &pb.Job{State: partial}, HasCommitted: true, SupersededBy: "later"}, impossible, "--param"},
 		"soon stale":  {EarlierJob{Status: retriable, RunningSupersedingJob: "later"}, impossible, "job later is writing"},
 		"obstacle":    {EarlierJob{Status: retriable, NotRetriableReason: "of this", Key: "k"}, impossible, "because of this: start a new job with another --key"},
-		"stream":      {EarlierJob{Status: &pb.Job{State: failed, Follows: true}}, impossible, "repeat its command"},
+		"stream":      {EarlierJob{Status: &pb.Job{State: failed, Follows: true}}, impossible, "submit it again"},
 		"incremental": {EarlierJob{Status: &pb.Job{State: failed}, Identity: &workpb.JobIdentity{Incremental: true}}, impossible, "still new"},
 		// A new job would write the committed rows again.
 		"committed": {

@@ -160,7 +160,7 @@ func TestStream_RetryResumesLocally(t *testing.T) {
 	s.awaitCaughtUp()
 	s.waitForLog(p, "sent a record to the dead letters")
 	s.stop(p, syscall.SIGINT)
-	s.wantFailure(s.run("retry"), "repeat its command")
+	s.wantFailure(s.run("retry"), "submit it again")
 }
 
 // A failed stream is still kept when a job that ended later has expired. The stream reports its lost data in the

@@ -61,7 +61,10 @@ func (l *Ledger) logAtMostOnceStart(lease *lease) {
 func (s *stage) hasOtherAtMostOnceStart(fence model.Fence, r model.Range) bool {
 	starts := &s.durable.StartedAtMostOnceBatches
 	for _, span := range starts.List[starts.FirstEndingAfter(r.From):] {
-		if span.From < r.To && model.FenceFromProto(span.Value.Fence) != fence {
+		if span.From >= r.To {
+			break
+		}
+		if model.FenceFromProto(span.Value.Fence) != fence {
 			return true
 		}
 	}

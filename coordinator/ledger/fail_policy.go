@@ -93,8 +93,10 @@ func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took
 	if countsForBreaker {
 		l.recordBreakerFailure(batch, attemptErr.failure)
 	}
+	// The next leader must learn that a batch has had its only attempt, whatever the class of its failure.
+	usedOnlyAttempt := batch.isAtMostOnce() && batch.rerunForbidden
 	switch {
-	case attemptErr.class == model.ClassDiskFull:
+	case attemptErr.class == model.ClassDiskFull && !usedOnlyAttempt:
 		// Don't log this failure, because the log may be on the same full disk.
 		l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFailure(attemptErr.class))
 	case !countsForBreaker || stage.breaker.isClosed():
@@ -102,7 +104,7 @@ func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took
 			Fence:       attemptErr.fence.Proto(),
 			Class:       attemptErr.class,
 			Detail:      attemptErr.failure,
-			UsesAttempt: policy.CountsAgainstRetryLimit,
+			UsesAttempt: policy.CountsAgainstRetryLimit || usedOnlyAttempt,
 			CallRetries: attemptErr.callRetries,
 		})
 		l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFailure(attemptErr.class))

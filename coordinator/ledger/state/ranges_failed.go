@@ -17,8 +17,7 @@ import (
 // RangeFailure is the history of a failed range.
 type RangeFailure struct {
 	AttemptsUsed uint32 // the number of attempts used
-	// LoggedAttemptFences identifies the attempts whose reports are already logged: each of them used up an attempt, or
-	// postponed a retry.
+	// LoggedAttemptFences identifies the attempts whose reports are already logged.
 	LoggedAttemptFences []model.Fence
 	Class               model.OutcomeClass
 	// Detail is the first error that came with details. A later error may replace it; see
@@ -85,14 +84,13 @@ func (failure *RangeFailure) recordAttempt(f *facts.RangeFailed) {
 		failure.HostToAvoid = f.HostToAvoid
 	}
 
-	// Remember the fence, so that a repeated report isn't counted twice. The parts of a split range share the list,
+	// Remember the fence, so that a repeated report isn't handled twice. The parts of a split range share the list,
 	// so it is clipped before each append.
-	if (f.UsesAttempt || f.ItemRetriesExhausted) && f.Fence.GetLeaseNumber() > 0 {
+	if f.Fence.GetLeaseNumber() > 0 {
 		failure.LoggedAttemptFences = append(slices.Clip(failure.LoggedAttemptFences), model.FenceFromProto(f.Fence))
 	}
 	if f.PostponedRetry != nil {
 		failure.PostponedRetry = f.PostponedRetry
-		failure.LoggedAttemptFences = append(slices.Clip(failure.LoggedAttemptFences), model.FenceFromProto(f.Fence))
 	}
 
 	if failure.Detail == nil || f.ItemRetriesExhausted || model.ShouldReplaceRecordedFailure(failure.Class, f.UsesAttempt) {

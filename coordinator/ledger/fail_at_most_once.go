@@ -56,8 +56,9 @@ func (l *Ledger) logAtMostOnceStart(lease *lease) {
 }
 
 // hasOtherAtMostOnceStart reports whether the log says that another lease has started on a part of the range. The given
-// lease has then ended without running the user's code, for example because its worker lacked the program. It must not
-// be adopted, because logging its failure again would erase that start, and the batch could run a second time.
+// lease has then ended without running the user's code, for example because its worker returned it, which logs no
+// failure. It must not be adopted, because returning it again would withdraw the other start, and the batch could run a
+// second time.
 func (s *stage) hasOtherAtMostOnceStart(fence model.Fence, r model.Range) bool {
 	starts := &s.durable.StartedAtMostOnceBatches
 	for _, span := range starts.List[starts.FirstEndingAfter(r.From):] {

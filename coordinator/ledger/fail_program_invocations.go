@@ -60,6 +60,15 @@ func (l *Ledger) handleFinalInvocationFailure(batch *batch, worker *workers.Work
 		l.retryOnOtherHost(batch, worker, attemptErr)
 		return
 	}
+
+	// The job goes on if its LIMIT may not need the batch, so record that the batch has had its only attempt.
+	if batch.isAtMostOnce() && batch.mayBeBeyondRowLimit() {
+		batch.rerunForbidden = true
+		l.logFailedAttempt(batch, &facts.RangeFailed{
+			Fence: attemptErr.fence.Proto(), Class: attemptErr.class, Detail: attemptErr.failure,
+			UsesAttempt: true, CallRetries: attemptErr.callRetries,
+		})
+	}
 	l.failJobWithReason(batch, ReasonFailedPermanently)
 }
 

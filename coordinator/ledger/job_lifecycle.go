@@ -145,7 +145,7 @@ func (l *Ledger) restoreFailedBatches(stage *stage) {
 		batch.needsCrashIsolation = span.Value.NeedsCrashIsolation
 
 		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
-		mayBeNewHalf := stage.job.allowsBadRecords() && batch.lastErr.class != model.ClassExpired
+		mayBeNewHalf := stage.job.allowsBadRecords() && !model.RulesOutBisection(batch.lastErr.class)
 		batch.rerunForbidden = batch.isAtMostOnce() && batch.attemptsUsed > 0 && !mayBeNewHalf
 		if span.Value.ExtraAttemptState > 0 {
 			batch.recordFailedCall()

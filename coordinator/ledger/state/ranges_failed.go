@@ -93,7 +93,10 @@ func (failure *RangeFailure) recordAttempt(f *facts.RangeFailed) {
 		failure.PostponedRetry = f.PostponedRetry
 	}
 
-	if failure.Detail == nil || f.ItemRetriesExhausted || model.ShouldReplaceRecordedFailure(failure.Class, f.UsesAttempt) {
+	// A half of a split batch must not keep the inherited failure, or the next leader would think that it has never run.
+	endsOnlyAttempt := f.UsesAttempt && model.RulesOutBisection(f.Class)
+	isFinal := f.ItemRetriesExhausted || endsOnlyAttempt
+	if failure.Detail == nil || isFinal || model.ShouldReplaceRecordedFailure(failure.Class, f.UsesAttempt) {
 		failure.Class = f.Class
 		failure.Detail = f.Detail
 	}

@@ -238,6 +238,8 @@ bench: ## Measure: ratios against other programs, side by side.
 	go run ./scripts/bench
 
 # CI=true makes some tests fail, instead of being skipped, when a tool is missing.
+# Python's own folder comes first on the PATH, because a version manager's wrapper for uv cannot run in the sandbox.
 check: ## Install the servers, and run everything in .ci/run plus all long tests and other builds. It needs root.
 	.ci/install all
-	CI=true $(MAKE) --keep-going lint proto test python long clients race nocgo macos large upgrade vm
+	CI=true PATH="$$(python3 -c 'import os, sys; print(os.path.dirname(sys.executable))'):$$PATH" \
+		$(MAKE) --keep-going lint proto test python long clients race nocgo macos large upgrade vm

@@ -58,10 +58,11 @@ image: ## Build a container image without a daemon (IMAGE=name to push, BASE=ima
 	scripts/image
 
 # go test prints results in the order of its arguments, and tests a package only once.
-# examples/service is a module of its own, which ./... doesn't reach.
+# examples/service is a module of its own, which ./... doesn't reach. Naming its files builds them in this module,
+# so that the packages they import are not compiled a second time. `make lint` checks the example's own go.mod.
 test: check-compilers ## Run the quick tests, beginning with the coordinator, the worker and real clusters.
 	go test ./coordinator/... ./worker/... ./internal/tests/e2e ./internal/cluster/... ./...
-	go -C examples/service test ./...
+	go test examples/service/*.go
 
 test-env: ## Print the variables of the test targets for eval, so that a plain go test shares their compiled packages.
 	@bash -c 'declare -p GOFLAGS PATH TZ TEST_CORPUS'

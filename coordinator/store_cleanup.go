@@ -42,6 +42,9 @@ import (
 //
 // A creator may delete an object that the ledger never accepted: a worker deletes a rejected
 // output, and UploadFile replaces an upload with the wrong content.
+//
+// A deletion doesn't wait for writes that are under way. A repair can therefore arrive after its stage's outputs were
+// deleted, and then stays until the job is forgotten.
 
 // maxQueuedDeletions limits the queue of deletions. Deletions that don't fit, or that keep failing, are left to the
 // next leader's sweep.

@@ -59,7 +59,8 @@ func TestShuffle_LostHostCostsOnlyItsRunningBatches(t *testing.T) {
 				if stats := job.GetStats(); note.LostShuffleServer.FindIn(job.GetNotes()) != nil || stats.GetRetries() > 4 || stats.GetMerges() == 0 {
 					t.Errorf("want merges, no restart and few retries, got %v", job)
 				}
-				c.eventually("the files are deleted", func() bool { return len(c.localOutputFiles("[bc]1"))+len(c.storedOutputs()) == 0 })
+				// Don't check the store, because a repair may have arrived there after its stage's outputs were deleted.
+				c.eventually("the workers' files are deleted", func() bool { return len(c.localOutputFiles("[bc]1")) == 0 })
 			})
 		}
 	}

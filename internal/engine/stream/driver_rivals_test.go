@@ -105,7 +105,9 @@ func TestBookmark_FrozenJobCommitsNothing(t *testing.T) {
 		s.plan(&workpb.JobContext{JobId: "next", Spec: &pb.JobSpec{Bookmark: "b"}}, exactQueries["windows"])
 		s.checkpoint, s.leases = nil, 0
 		must.OK(t, s.newDriver().checkpointUntil(16))
+		s.lock.Lock() // the old driver reads this field when it wakes
 		s.driver = old
+		s.lock.Unlock()
 		if err := wait(); err == nil || len(s.to.rows) > 0 {
 			t.Errorf("the old job got %v, and wrote %v", err, s.to.rows)
 		}

@@ -22,8 +22,8 @@ type hostUsage struct {
 }
 
 // measureCosts logs the figures for docs/performance.md at the fleet's current size. The test makes no calls during
-// these measurements, because the leader's cost would include them.
-func (f *testFleet) measureCosts() {
+// these measurements, because the leader's cost would include them. Its job must start each item only once.
+func (f *testFleet) measureCosts(sessionStarts map[string]time.Time) {
 	const rounds, itemDuration = 3, 8 * time.Second
 	workers := f.runningWorkers()
 
@@ -34,17 +34,25 @@ func (f *testFleet) measureCosts() {
 	f.Logf("measured at %d workers: idle leader: %s", len(workers), leaderIdle.formatPerHost(leaderBefore, 1))
 	f.Logf("measured at %d workers: idle worker: %s", len(workers), workersIdle.formatPerHost(workersBefore, len(workers)))
 
+	f.wantSameSessions(sessionStarts)
+	leaderBeforeJob := f.readUsage(f.leader)
 	job := f.submitSleepingJob(rounds, itemDuration)
-	f.wantExactResult(job)
+	if repeated := f.wantExactResult(job); repeated != 0 {
+		f.Errorf("the job repeated %d items, although nothing failed", repeated)
+	}
 	leaderBusy := f.readUsage(f.leader)
-	seconds := leaderBusy.at.Sub(leaderIdle.at).Seconds()
-	secondsAboveIdle := (leaderBusy.coresSince(leaderIdle) - leaderIdle.coresSince(leaderBefore)) * seconds
+	seconds := leaderBusy.at.Sub(leaderBeforeJob.at).Seconds()
+	secondsAboveIdle := (leaderBusy.coresSince(leaderBeforeJob) - leaderIdle.coresSince(leaderBefore)) * seconds
 
 	jobs, err := f.client.List(f.ctx, 1)
 	must.OK(f, err)
 	leases := jobs[0].GetStats().GetBatchesDone()
 	f.Logf("measured at %d workers: ideal time over real time %.1f%%, leader's CPU above idle %.2f ms for each of %d leases",
 		len(workers), 100*rounds*itemDuration.Seconds()/seconds, 1000*secondsAboveIdle/float64(leases), leases)
+
+	// Hundreds of items that start at once can starve a worker of CPU time, so that it reconnects. Accept the new sessions.
+	clear(sessionStarts)
+	f.wantSameSessions(sessionStarts)
 }
 
 func (u hostUsage) coresSince(earlier hostUsage) float64 {

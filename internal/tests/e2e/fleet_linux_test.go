@@ -51,7 +51,7 @@ func TestFleet_GrowsAndSurvivesShocks(t *testing.T) {
 }
 
 // growAndMeasure adds the workers in four waves, and pauses halfway through the first. No attached worker may lose its
-// session meanwhile.
+// session during a wave or while the fleet is idle.
 func (f *testFleet) growAndMeasure() {
 	total := len(f.allWorkers)
 	sessionStarts := map[string]time.Time{}
@@ -59,8 +59,7 @@ func (f *testFleet) growAndMeasure() {
 		f.resize(size)
 		f.wantSameSessions(sessionStarts)
 		if size == total/8 || size == total/2 || size == total {
-			f.measureCosts()
-			f.wantSameSessions(sessionStarts)
+			f.measureCosts(sessionStarts)
 		}
 	}
 }

@@ -1,12 +1,14 @@
 package e2e
 
 import (
+	"crypto/rand"
 	"fmt"
 	"os"
 	"os/exec"
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/tests/canary"
 	"github.com/millrace/millrace/internal/tests/storetest"
@@ -60,6 +62,9 @@ func (s sandboxCluster) startPeer(script, address, file string) {
 	id := s.submitAsync("-q", "--command", s.pythonCommand(script, `"`+s.keys.Folder+`"`, address), "data/a.csv")
 	s.Cleanup(func() { s.run("cancel", id) })
 	s.eventually("the peer listens", func() bool {
+		if job := s.job(id); api.Ended(job.GetState()) {
+			s.Fatalf("the peer has ended early: %v %s", job.GetState(), job.GetFailure().GetMessage())
+		}
 		_, err := os.Stat(s.path("data/" + file))
 		return err == nil
 	})
@@ -77,7 +82,8 @@ func forEachSandboxLevel(t *testing.T, test func(*testing.T, sandbox.Level)) {
 
 func testOutSymlink(t *testing.T, level sandbox.Level) {
 	t.Parallel()
-	for kind, address := range map[string]string{"an abstract socket": fmt.Sprint("@pass", os.Getpid()), "a socket file": "pass.sock"} {
+	// The levels run in parallel, and all sandboxes share the names of abstract sockets, so each needs its own name.
+	for kind, address := range map[string]string{"an abstract socket": "@pass-" + rand.Text(), "a socket file": "pass.sock"} {
 		t.Run(kind, func(t *testing.T) {
 			s := newParallelEnv(t, nil).newSandboxCluster(level)
 			s.startPeer("once_peer.py", address, "listening")

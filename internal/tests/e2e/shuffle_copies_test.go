@@ -59,8 +59,13 @@ func TestShuffle_LostHostCostsOnlyItsRunningBatches(t *testing.T) {
 				if stats := job.GetStats(); note.LostShuffleServer.FindIn(job.GetNotes()) != nil || stats.GetRetries() > 4 || stats.GetMerges() == 0 {
 					t.Errorf("want merges, no restart and few retries, got %v", job)
 				}
-				// Don't check the store, because a repair may have arrived there after its stage's outputs were deleted.
 				c.eventually("the workers' files are deleted", func() bool { return len(c.localOutputFiles("[bc]1")) == 0 })
+
+				// A repair that reached the store after its stage's outputs were deleted stays until the job is forgotten.
+				if got := c.run("rm", id); got.status != 0 {
+					t.Fatalf("rm: %+v", got)
+				}
+				c.eventually("the store's files are deleted", func() bool { return len(c.storedOutputs()) == 0 })
 			})
 		}
 	}

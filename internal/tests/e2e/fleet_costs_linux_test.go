@@ -21,10 +21,9 @@ type hostUsage struct {
 	privateBytes   float64       // the anonymous memory that is resident now
 }
 
-// measureCosts logs the figures for docs/performance.md at the fleet's current size. The test makes no calls during
-// these measurements, because the leader's cost would include them. Its job must start each item only once.
-func (f *testFleet) measureCosts(sessionStarts map[string]time.Time) {
-	const rounds, itemDuration = 3, 8 * time.Second
+// measureIdleCosts logs the idle costs for docs/performance.md at the fleet's current size, and returns the leader's
+// share of a core. The test makes no calls while it measures, because the leader's cost would include them.
+func (f *testFleet) measureIdleCosts() (idleLeaderCores float64) {
 	workers := f.runningWorkers()
 
 	f.sleep(10 * time.Second) // let gossip spread the news of the last wave
@@ -33,26 +32,28 @@ func (f *testFleet) measureCosts(sessionStarts map[string]time.Time) {
 	workersIdle, leaderIdle := f.readUsage(workers...), f.readUsage(f.leader)
 	f.Logf("measured at %d workers: idle leader: %s", len(workers), leaderIdle.formatPerHost(leaderBefore, 1))
 	f.Logf("measured at %d workers: idle worker: %s", len(workers), workersIdle.formatPerHost(workersBefore, len(workers)))
+	return leaderIdle.coresSince(leaderBefore)
+}
 
-	f.wantSameSessions(sessionStarts)
-	leaderBeforeJob := f.readUsage(f.leader)
+// measureJobCosts runs a job that fills every slot, and logs its speed and what it costs the leader above idleLeaderCores.
+// The job must start each item only once.
+func (f *testFleet) measureJobCosts(idleLeaderCores float64) {
+	const rounds, itemDuration = 3, 8 * time.Second
+
+	leaderBefore := f.readUsage(f.leader)
 	job := f.submitSleepingJob(rounds, itemDuration)
 	if repeated := f.wantExactResult(job); repeated != 0 {
 		f.Errorf("the job repeated %d items, although nothing failed", repeated)
 	}
 	leaderBusy := f.readUsage(f.leader)
-	seconds := leaderBusy.at.Sub(leaderBeforeJob.at).Seconds()
-	secondsAboveIdle := (leaderBusy.coresSince(leaderBeforeJob) - leaderIdle.coresSince(leaderBefore)) * seconds
+	seconds := leaderBusy.at.Sub(leaderBefore.at).Seconds()
+	secondsAboveIdle := (leaderBusy.coresSince(leaderBefore) - idleLeaderCores) * seconds
 
 	jobs, err := f.client.List(f.ctx, 1)
 	must.OK(f, err)
 	leases := jobs[0].GetStats().GetBatchesDone()
 	f.Logf("measured at %d workers: ideal time over real time %.1f%%, leader's CPU above idle %.2f ms for each of %d leases",
-		len(workers), 100*rounds*itemDuration.Seconds()/seconds, 1000*secondsAboveIdle/float64(leases), leases)
-
-	// Hundreds of items that start at once can starve a worker of CPU time, so that it reconnects. Accept the new sessions.
-	clear(sessionStarts)
-	f.wantSameSessions(sessionStarts)
+		len(f.runningWorkers()), 100*rounds*itemDuration.Seconds()/seconds, 1000*secondsAboveIdle/float64(leases), leases)
 }
 
 func (u hostUsage) coresSince(earlier hostUsage) float64 {

@@ -51,36 +51,50 @@ func TestFleet_GrowsAndSurvivesShocks(t *testing.T) {
 }
 
 // growAndMeasure adds the workers in four waves, and pauses halfway through the first. No attached worker may lose its
-// session during a wave or while the fleet is idle.
+// session during a wave or while the fleet is idle. A worker may reconnect during a job, as a few do when a slow
+// machine starts hundreds of items at once.
 func (f *testFleet) growAndMeasure() {
 	total := len(f.allWorkers)
-	sessionStarts := map[string]time.Time{}
 	for _, size := range []int{total / 8, total / 4, total / 2, total * 3 / 4, total} {
+		beforeWave := f.readSessionStarts()
 		f.resize(size)
-		f.wantSameSessions(sessionStarts)
+		f.wantSameSessions(beforeWave)
+
 		if size == total/8 || size == total/2 || size == total {
-			f.measureCosts(sessionStarts)
+			beforeIdling := f.readSessionStarts()
+			idleLeaderCores := f.measureIdleCosts()
+			f.wantSameSessions(beforeIdling)
+			f.measureJobCosts(idleLeaderCores)
 		}
 	}
 }
 
-// wantSameSessions checks that the workers in sessionStarts still have the sessions that began at those times. It then
-// records the current sessions of all running workers.
-func (f *testFleet) wantSameSessions(sessionStarts map[string]time.Time) {
+// readSessionStarts returns the time at which each running worker's session began.
+func (f *testFleet) readSessionStarts() map[string]time.Time {
 	f.Helper()
 	workers, err := f.listWorkers()
 	must.OK(f, err)
 
-	var dropped []string
+	starts := map[string]time.Time{}
 	for _, name := range f.runningWorkers() {
-		start := workers[name].GetAttached().AsTime()
-		if previous, ok := sessionStarts[name]; ok && !start.Equal(previous) {
+		starts[name] = workers[name].GetAttached().AsTime()
+	}
+	return starts
+}
+
+// wantSameSessions checks that the workers still have the sessions that an earlier readSessionStarts returned.
+func (f *testFleet) wantSameSessions(earlier map[string]time.Time) {
+	f.Helper()
+	current := f.readSessionStarts()
+
+	var dropped []string
+	for name, start := range earlier {
+		if !current[name].Equal(start) {
 			dropped = append(dropped, name)
 		}
-		sessionStarts[name] = start
 	}
 	if len(dropped) > 0 {
-		f.Errorf("in a fleet of %d, %d attached workers lost their sessions: %v", len(sessionStarts), len(dropped), dropped)
+		f.Errorf("in a fleet of %d, %d attached workers lost their sessions: %v", len(current), len(dropped), dropped)
 	}
 }
 

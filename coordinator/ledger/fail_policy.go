@@ -149,6 +149,10 @@ func (l *Ledger) updateAttemptHistory(batch *batch, attemptErr attemptError) {
 	case isDiskFull:
 		// A full disk says nothing about the batch, so keep the batch's earlier error.
 		batch.diskFullErr = l.prefixWorkerName(attemptErr)
+		// But if this was its only attempt, an error inherited from a split batch would make its records look bad.
+		if batch.isAtMostOnce() {
+			batch.lastErr = batch.diskFullErr
+		}
 		if note.StoreFull.Caused(attemptErr.failure) {
 			l.markStoreFull()
 		}

@@ -61,7 +61,8 @@ func (l *Ledger) handleFinalInvocationFailure(batch *batch, worker *workers.Work
 		return
 	}
 
-	// The job goes on if its LIMIT may not need the batch, so record that the batch has had its only attempt.
+	// If the job's LIMIT may not need this batch, failJobWithReason sets the batch aside instead of failing the job.
+	// Record the attempt, so that the batch doesn't run again when it is needed after all, or after a failover.
 	if batch.isAtMostOnce() && batch.mayBeBeyondRowLimit() {
 		batch.rerunForbidden = true
 		l.logFailedAttempt(batch, &facts.RangeFailed{

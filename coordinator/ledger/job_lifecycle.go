@@ -144,9 +144,10 @@ func (l *Ledger) restoreFailedBatches(stage *stage) {
 		batch.lastErr = attemptError{class: span.Value.Class, failure: span.Value.Detail}
 		batch.needsCrashIsolation = span.Value.NeedsCrashIsolation
 
-		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
-		mayBeNewHalf := stage.job.allowsBadRecords() && !model.RulesOutBisection(batch.lastErr.class)
-		batch.rerunForbidden = batch.isAtMostOnce() && batch.attemptsUsed > 0 && !mayBeNewHalf
+		// An older snapshot lacks UsedOnlyAttempt. Its range has used an attempt of its own, unless it may be half of a
+		// split batch, which inherits the batch's failure without having run itself.
+		mayBeNewHalf := stage.job.allowsBadRecords() && batch.lastErr.class != model.ClassExpired
+		batch.rerunForbidden = batch.isAtMostOnce() && (span.Value.UsedOnlyAttempt || batch.attemptsUsed > 0 && !mayBeNewHalf)
 		if span.Value.ExtraAttemptState > 0 {
 			batch.recordFailedCall()
 			batch.usedExtraAttempt = true

@@ -56,12 +56,6 @@ func IsWorkerSpecificFailure(c OutcomeClass) bool {
 	return c == ClassInputMissing || c == ClassIneligible
 }
 
-// RulesOutBisection reports whether a failure of this class ends a batch that may run only once, even if its job allows
-// bad records. Such a failure uses up an attempt only in those batches.
-func RulesOutBisection(c OutcomeClass) bool {
-	return c == ClassExpired || c == ClassDiskFull || c == ClassFatal
-}
-
 // ShouldReplaceRecordedFailure reports whether a new failure should replace the one that is recorded for a batch. It
 // should if the new failure uses up an attempt, and the recorded one was only the worker's problem.
 func ShouldReplaceRecordedFailure(recorded OutcomeClass, usesAttempt bool) bool {

@@ -17,11 +17,13 @@ import (
 // RangeFailure is the history of a failed range.
 type RangeFailure struct {
 	AttemptsUsed uint32 // the number of attempts used
+	// UsedOnlyAttempt means that the range may run only once, and has done so. Class and Detail then describe that
+	// attempt. The parts of a split range don't inherit it, because each part gets an attempt of its own.
+	UsedOnlyAttempt bool
 	// LoggedAttemptFences identifies the attempts whose reports are already logged.
 	LoggedAttemptFences []model.Fence
 	Class               model.OutcomeClass
-	// Detail is the first error that came with details. A later error may replace it; see
-	// model.ShouldReplaceRecordedFailure.
+	// Detail is the first error that came with details. A later error may replace it; see recordAttempt.
 	Detail              *pb.Failure
 	NeedsCrashIsolation bool // its worker crashed, so its next attempt runs alone
 	// ExtraAttemptState is ExtraAttemptGranted or NoAttemptLeft if the range is one item that has used up its retries,
@@ -43,6 +45,7 @@ const (
 
 func (job *Job) applyRangeFailed(f *facts.RangeFailed) error {
 	r := model.RangeFromProto(f.Range)
+	endsOnlyAttempt := f.UsesAttempt && job.hasAtMostOnceStart(r)
 	stage, failure, err := job.takeRangeFailure(r)
 	if err != nil {
 		return err
@@ -56,7 +59,7 @@ func (job *Job) applyRangeFailed(f *facts.RangeFailed) error {
 		job.RetriedAttempts++
 	}
 
-	failure.recordAttempt(f)
+	failure.recordAttempt(f, endsOnlyAttempt)
 	stage.FailedRanges.Insert(r.From, r.To, failure)
 
 	// After a batch has run out of memory, the stage's new batches are at most half as large.
@@ -69,10 +72,19 @@ func (job *Job) applyRangeFailed(f *facts.RangeFailed) error {
 	return nil
 }
 
+// hasAtMostOnceStart reports whether a batch that may run only once has started on the range.
+func (job *Job) hasAtMostOnceStart(r model.Range) bool {
+	stage, err := job.stageForRange(r)
+	return err == nil && stage.StartedAtMostOnceBatches.Overlaps(r.From, r.To)
+}
+
 // recordAttempt adds a failed attempt to the range's history.
-func (failure *RangeFailure) recordAttempt(f *facts.RangeFailed) {
+func (failure *RangeFailure) recordAttempt(f *facts.RangeFailed, endsOnlyAttempt bool) {
 	if f.UsesAttempt {
 		failure.AttemptsUsed++
+	}
+	if endsOnlyAttempt {
+		failure.UsedOnlyAttempt = true
 	}
 	if f.ItemRetriesExhausted {
 		failure.ExtraAttemptState = ExtraAttemptGranted
@@ -93,8 +105,7 @@ func (failure *RangeFailure) recordAttempt(f *facts.RangeFailed) {
 		failure.PostponedRetry = f.PostponedRetry
 	}
 
-	// A half of a split batch must not keep the inherited failure, or the next leader would think that it has never run.
-	endsOnlyAttempt := f.UsesAttempt && model.RulesOutBisection(f.Class)
+	// A final failure replaces any earlier one, because the next leader decides from it whether the records are bad.
 	isFinal := f.ItemRetriesExhausted || endsOnlyAttempt
 	if failure.Detail == nil || isFinal || model.ShouldReplaceRecordedFailure(failure.Class, f.UsesAttempt) {
 		failure.Class = f.Class
@@ -130,6 +141,7 @@ func (job *Job) applyRangeSplit(f *facts.RangeSplit) error {
 		return err
 	}
 
+	failure.UsedOnlyAttempt = false
 	from := f.Range.From
 	to := f.Range.To
 	for _, at := range append(slices.Clone(f.SplitPoints), to) {

@@ -225,6 +225,7 @@ func failedRangeToProto(x batching.Span[RangeFailure]) *facts.FailedRange {
 		NeedsCrashIsolation: f.NeedsCrashIsolation,
 		ExtraAttemptState:   f.ExtraAttemptState,
 		HostToAvoid:         f.HostToAvoid,
+		UsedOnlyAttempt:     f.UsedOnlyAttempt,
 		PostponedRetry:      f.PostponedRetry,
 	}
 }

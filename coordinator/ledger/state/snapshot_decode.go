@@ -272,6 +272,7 @@ func failedRangesFromProto(list []*facts.FailedRange) (s batching.Spans[RangeFai
 			NeedsCrashIsolation: m.NeedsCrashIsolation,
 			ExtraAttemptState:   m.ExtraAttemptState,
 			HostToAvoid:         m.HostToAvoid,
+			UsedOnlyAttempt:     m.UsedOnlyAttempt,
 			PostponedRetry:      m.PostponedRetry,
 		}
 		s.Insert(model.Position(m.From), model.Position(m.To), f)

@@ -1411,6 +1411,7 @@ type FailedRange struct {
 	NeedsCrashIsolation bool                    `protobuf:"varint,7,opt,name=needs_crash_isolation,json=needsCrashIsolation" json:"needs_crash_isolation,omitempty"`
 	ExtraAttemptState   uint32                  `protobuf:"varint,8,opt,name=extra_attempt_state,json=extraAttemptState" json:"extra_attempt_state,omitempty"`
 	HostToAvoid         string                  `protobuf:"bytes,9,opt,name=host_to_avoid,json=hostToAvoid" json:"host_to_avoid,omitempty"`
+	UsedOnlyAttempt     bool                    `protobuf:"varint,10,opt,name=used_only_attempt,json=usedOnlyAttempt" json:"used_only_attempt,omitempty"`
 	PostponedRetry      *workv1.PostponedRetry  `protobuf:"bytes,240,opt,name=postponed_retry,json=postponedRetry" json:"postponed_retry,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
@@ -1507,6 +1508,13 @@ func (x *FailedRange) GetHostToAvoid() string {
 		return x.HostToAvoid
 	}
 	return ""
+}
+
+func (x *FailedRange) GetUsedOnlyAttempt() bool {
+	if x != nil {
+		return x.UsedOnlyAttempt
+	}
+	return false
 }
 
 func (x *FailedRange) GetPostponedRetry() *workv1.PostponedRetry {
@@ -1670,7 +1678,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
 	"\n" +
 	"has_output\x18\x02 \x03(\bR\thasOutput\x122\n" +
-	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\xd6\x03\n" +
+	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\x82\x04\n" +
 	"\vFailedRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\x03R\x02to\x12#\n" +
@@ -1680,7 +1688,9 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06detail\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x122\n" +
 	"\x15needs_crash_isolation\x18\a \x01(\bR\x13needsCrashIsolation\x12.\n" +
 	"\x13extra_attempt_state\x18\b \x01(\rR\x11extraAttemptState\x12\"\n" +
-	"\rhost_to_avoid\x18\t \x01(\tR\vhostToAvoid\x12J\n" +
+	"\rhost_to_avoid\x18\t \x01(\tR\vhostToAvoid\x12*\n" +
+	"\x11used_only_attempt\x18\n" +
+	" \x01(\bR\x0fusedOnlyAttempt\x12J\n" +
 	"\x0fpostponed_retry\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\x0epostponedRetryBBZ9github.com/millrace/millrace/internal/gen/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
 var (

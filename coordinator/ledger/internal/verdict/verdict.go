@@ -187,7 +187,10 @@ func (b FailedBatch) decideAfterWorkerLoss() Verdict {
 // DecideWhenRerunForbidden decides about a batch that may not start again. If its only attempt was interrupted, the job
 // fails only after its other batches have finished. Failing at once would interrupt those batches too.
 func (b FailedBatch) DecideWhenRerunForbidden() Verdict {
-	switch interrupted := b.LastErrorClass == model.ClassExpired; {
+	interrupted := b.LastErrorClass == model.ClassExpired
+	mayHaveBadRecord := PolicyByClass[b.LastErrorClass].MayBisect && !b.IsInvocationFailure
+
+	switch {
 	case b.CallRetriesExhausted:
 		return b.DecideAfterFinalCallFailure()
 	case b.ReachedWorkerLossLimit:
@@ -196,7 +199,7 @@ func (b FailedBatch) DecideWhenRerunForbidden() Verdict {
 		return Verdict{Action: DecideAgainLater}
 	case interrupted:
 		return b.failJobIfBatchIsNeeded(CauseOnlyAttemptInterrupted)
-	case !b.AllowsBadRecords || !PolicyByClass[b.LastErrorClass].CountsAgainstRetryLimit:
+	case !b.AllowsBadRecords || !mayHaveBadRecord:
 		return b.failJobIfBatchIsNeeded(CauseAttemptsExhausted)
 	case b.CanBisect:
 		return Verdict{Action: Bisect}

@@ -32,5 +32,11 @@ func TestVerdict_InvariantsHoldForRandomBatches(t *testing.T) {
 		case c.MayBeBeyondQueryLimit && action == FailJob:
 			t.Fatalf("a job fails for a batch that it may not need: %+v", c)
 		}
+
+		// A batch that was set aside is decided later from its last error alone.
+		later := c.DecideWhenRerunForbidden().Action
+		if isOutsideCause && !c.CallRetriesExhausted && (later == Bisect || later == DeadLetter) {
+			t.Fatalf("a batch that was set aside is searched for bad records after an outside cause: %+v", c)
+		}
 	}
 }

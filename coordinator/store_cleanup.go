@@ -43,8 +43,8 @@ import (
 // A creator may delete an object that the ledger never accepted: a worker deletes a rejected
 // output, and UploadFile replaces an upload with the wrong content.
 //
-// A deletion doesn't wait for writes that are under way. A repair can therefore arrive after its stage's outputs were
-// deleted, and then stays until the job is forgotten.
+// A deletion doesn't wait for writes that are under way. If a worker's upload to replace a lost copy (RepairOutput)
+// arrives after the stage's outputs were deleted, the object stays until the job is forgotten.
 
 // maxQueuedDeletions limits the queue of deletions. Deletions that don't fit, or that keep failing, are left to the
 // next leader's sweep.

@@ -157,11 +157,12 @@ func (l *Ledger) retryOutageSuspectBatches(stage *stage) {
 	l.recheckStageEligibility(stage)
 }
 
-// resolveOutageSuspectBatches treats the outage suspects as bad data once no other batch can run. If no batch of the
-// stage has ever succeeded, it fails the job instead.
+// resolveOutageSuspectBatches treats the outage suspects as bad data once no other batch can run, including any that a
+// previous leader may have leased. If no batch of the stage has ever succeeded, it fails the job instead.
 func (l *Ledger) resolveOutageSuspectBatches(current *stage) {
 	mayRuleOutOutage := func(other *stage) bool {
-		return (other == current || current.inPipeline()) && l.hasRunningOrRunnableBatch(other)
+		mayHaveUnreportedLeases := other.heldBackAfterFailoverUpTo > 0
+		return (other == current || current.inPipeline()) && (mayHaveUnreportedLeases || l.hasRunningOrRunnableBatch(other))
 	}
 	if !current.mayHaveOutageSuspectBatches || slices.ContainsFunc(current.job.openStages, mayRuleOutOutage) {
 		return

@@ -146,6 +146,11 @@ func (l *Ledger) endFailoverGrace() {
 			for _, stage := range job.openStages {
 				stage.heldBackAfterFailoverUpTo = 0
 			}
+			for _, stage := range job.openStages {
+				if !job.Phase.HasEnded() {
+					l.resolveOutageSuspectBatches(stage)
+				}
+			}
 			l.requeueJob(job)
 		}
 	}

@@ -61,9 +61,9 @@ func (l *Ledger) handleFinalInvocationFailure(batch *batch, worker *workers.Work
 		return
 	}
 
-	// If the job's LIMIT may not need this batch, failJobWithReason sets the batch aside instead of failing the job.
-	// Record the attempt, so that the batch doesn't run again when it is needed after all, or after a failover.
-	if batch.isAtMostOnce() && batch.mayBeBeyondRowLimit() {
+	// The job may outlive this failure, for example if a LIMIT may not need the batch. So record the attempt, or the
+	// batch could run again when it is needed after all, or after a failover.
+	if batch.isAtMostOnce() {
 		batch.rerunForbidden = true
 		l.logFailedAttempt(batch, &facts.RangeFailed{
 			Fence: attemptErr.fence.Proto(), Class: attemptErr.class, Detail: attemptErr.failure,

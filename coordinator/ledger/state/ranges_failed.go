@@ -105,9 +105,11 @@ func (failure *RangeFailure) recordAttempt(f *facts.RangeFailed, endsOnlyAttempt
 		failure.PostponedRetry = f.PostponedRetry
 	}
 
-	// A final failure replaces any earlier one, because the next leader decides from it whether the records are bad.
+	// The next leader decides from a final failure whether the records are bad, so such a failure replaces any earlier
+	// one, and stays even if it has no details. A loss is the exception, because its worker may still report the truth.
 	isFinal := f.ItemRetriesExhausted || endsOnlyAttempt
-	if failure.Detail == nil || isFinal || model.ShouldReplaceRecordedFailure(failure.Class, f.UsesAttempt) {
+	hasFinalFailure := failure.UsedOnlyAttempt && failure.Class != model.ClassExpired
+	if isFinal || (failure.Detail == nil && !hasFinalFailure) || model.ShouldReplaceRecordedFailure(failure.Class, f.UsesAttempt) {
 		failure.Class = f.Class
 		failure.Detail = f.Detail
 	}

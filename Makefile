@@ -192,7 +192,8 @@ lint: ## Check the format and one action per line; run vet with and without cgo,
 	@go -C examples/service mod tidy -diff || { echo "run: go -C examples/service mod tidy" >&2; exit 1; }
 	@if command -v actionlint >/dev/null; then actionlint; else echo "actionlint is not installed, so the workflows were not checked"; fi
 
-upgrade: ## Upgrade a running cluster from the last release or FROM=revision, or else to a simulated next version.
+FROM = dba36ea76
+upgrade: ## Upgrade a running cluster from the last release (FROM=revision for another), also to a simulated next version.
 	scripts/upgrade $(FROM)
 
 proto: ## Check the contract: lint, format, names in Java, breaking changes, generated code.
@@ -218,7 +219,7 @@ macos: ## Compile for macOS, without cgo.
 macos-sql: ## Compile and link for macOS with SQL, with Zig's compiler, into bin/.
 	scripts/macos
 
-python: ## Check the Python package: ruff, mypy, tests, and the examples in its docs.
+python: ## Check Python code with ruff and mypy, and run the package's tests and the examples in its docs.
 	scripts/python check
 
 pythons: ## Test the Python package with the oldest and the newest Python (VERSIONS=3.12 for others).

@@ -23,7 +23,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # `make upgrade` starts from the last release tag
+          fetch-depth: 0 # `make upgrade` starts from the last release
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:

@@ -24,7 +24,8 @@ func (w *testEnv) runOld(args ...string) runResult {
 }
 
 // TestUpgrade_RollingRestartKeepsJobsAndStreams takes a running job, a queued job and a stream through a rolling
-// upgrade. First a standby replaces the coordinator, and then each worker is replaced.
+// upgrade. First a standby replaces the coordinator, and then each worker is replaced. If the new coordinator has
+// another protocol version, it refuses the old workers, and the jobs wait for the new ones.
 func TestUpgrade_RollingRestartKeepsJobsAndStreams(t *testing.T) {
 	stream := newNumberStream(t)
 	c := stream.cluster
@@ -77,18 +78,27 @@ func TestUpgrade_RollingRestartKeepsJobsAndStreams(t *testing.T) {
 	c.coordinator.Signal(syscall.SIGTERM)
 	c.waitForLog(standby, "this coordinator leads")
 	useCoordinator(standby)
+	isRefused := false
 	for _, name := range names {
-		c.awaitWorkerReady(name)
+		c.eventually(name+" attaches or is refused", func() bool { return c.members[name].HasExited() || c.workerState(name) == "ready" })
+		if c.members[name].HasExited() {
+			c.waitForLog(c.members[name], "upgrade the worker")
+			isRefused = true
+		}
 	}
-	streamAdvances()
+	if !isRefused {
+		streamAdvances()
+	}
 
 	for _, name := range names {
 		c.write("gates/new-"+name, "")
 		startWorker(millraceBinary, "new-"+name, "--label", "release=new")
-		c.members[name].Signal(syscall.SIGTERM)
-		c.eventually(name+" drains", func() bool { return c.workerState(name) != "ready" })
-		c.write("gates/"+name, "")
-		c.awaitExit(c.members[name], 0)
+		if !isRefused {
+			c.members[name].Signal(syscall.SIGTERM)
+			c.eventually(name+" drains", func() bool { return c.workerState(name) != "ready" })
+			c.write("gates/"+name, "")
+			c.awaitExit(c.members[name], 0)
+		}
 		streamAdvances()
 	}
 	if id := c.submitAsync(job...); id != running {

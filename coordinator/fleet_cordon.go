@@ -57,7 +57,7 @@ func (s *fleetService) setCordoned(ctx context.Context, selector *pb.WorkerSelec
 
 		event := ledger.WorkersCordoned{Workers: names, Groups: groups, Cordoned: cordoned}
 		if !cordoned {
-			// Uncordoning a group also lifts the cordons on its workers' names. An older version stored only those.
+			// Uncordoning a group also lifts the cordons on its workers' names.
 			event.Workers = ids
 			event.Groups = slices.DeleteFunc(groups, func(g *facts.GroupCordon) bool { return !l.ledger.State().HasGroupCordon(g) })
 			if err := l.checkNoWiderCordon(selected, event.Groups); err != nil {

@@ -102,7 +102,7 @@ func TestUncordon_RefusesWorkerUnderWiderCordon(t *testing.T) {
 	})
 }
 
-// An older version stored the names of a host's workers, so uncordoning the host must lift those too.
+// Uncordoning a host also lifts the cordons on its workers' names.
 func TestCordon_OfNameCoversOnlyThatWorker(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		w.attachInRack("node7", "node7", "1")

@@ -39,7 +39,6 @@ func (s *workerService) Session(stream grpc.BidiStreamingServer[workpb.SessionRe
 	l, err := s.c.requireLeader(stream.Context())
 	if err != nil {
 		if api.CodeOf(err) == api.NotLeader {
-			// Older workers send no name, so they count as one.
 			worker := strings.Join(metadata.ValueFromIncomingContext(stream.Context(), protocol.WorkerNameHeader), "")
 			worker = protocol.Truncate(worker, maxNameBytes)
 			s.c.enqueueInAnyRole(func() { s.c.loop.recordWorkerAttachAttempt(worker) })

@@ -125,12 +125,10 @@ func (c Config) checkWorkerStoreAccess(a *workpb.Attach) error {
 // logs.
 func isInvalidNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
 
-// checkProtocolVersion returns an error unless the worker uses the coordinator's protocol version, or the previous
-// version if that is still readable.
+// checkProtocolVersion returns an error unless the worker uses the coordinator's protocol version.
 func checkProtocolVersion(a *workpb.Attach, own uint32, version string) error {
 	theirs := a.GetProtocolVersion()
-	isSupportedPrevious := theirs == own-1 && theirs >= protocol.MinSupportedVersion
-	if theirs == own || isSupportedPrevious {
+	if theirs == own {
 		return nil
 	}
 

@@ -61,16 +61,13 @@ func TestAttach_RefusesInvalidOrOversizedFields(t *testing.T) {
 	}
 }
 
-func TestAttach_AcceptsPreviousProtocolVersion(t *testing.T) {
+func TestAttach_RefusesOtherProtocolVersions(t *testing.T) {
 	for _, c := range []struct {
 		theirs, own uint32
 		upgrade     string // which side must be upgraded; empty if the versions are compatible
 	}{
 		{5, 5, ""},
-		{4, 5, ""},
-		{2, 2, ""},
-		{1, 2, "upgrade the worker"},
-		{3, 5, "upgrade the worker"},
+		{4, 5, "upgrade the worker"},
 		{6, 5, "upgrade the coordinator"},
 		{0, 5, "upgrade the worker"},
 		{1<<32 - 1, 5, "upgrade the coordinator"},

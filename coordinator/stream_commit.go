@@ -30,7 +30,6 @@ func (s *streamService) GetOffsets(ctx context.Context, r *workpb.GetOffsetsRequ
 		if !l.ledger.IsCurrentDriver(model.FenceFromProto(r.GetProof().GetFence()), model.RangeFromProto(r.GetProof().GetRange())) {
 			return nil, l.explainCommitResponse(&ledger.Response{Job: id, Code: ledger.ResponseDriverReplaced})
 		}
-		// An older worker doesn't know every kind of sink, and may believe that the job has none.
 		if err := l.checkResultReadable(job); err != nil {
 			return nil, err
 		}

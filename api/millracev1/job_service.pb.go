@@ -3156,7 +3156,7 @@ type Bookmark struct {
 	// The jobs that are being retained because their dead letters can still be retried. Only the newest
 	// 20 are listed.
 	KeptJobs []string `protobuf:"bytes,8,rep,name=kept_jobs,json=keptJobs,proto3" json:"kept_jobs,omitempty"`
-	// The bookmark is damaged, or another version of Millrace has written it. Only `id` and `size_bytes` are set.
+	// The bookmark is damaged, or a newer version of Millrace has written it. Only `id` and `size_bytes` are set.
 	Unreadable    bool `protobuf:"varint,9,opt,name=unreadable,proto3" json:"unreadable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

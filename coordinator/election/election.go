@@ -84,8 +84,8 @@ func (d *FailureDetector) RecordHealthCheck(now time.Duration, passed bool, logg
 	d.lastHealthCheckFailed = true
 
 	maps.DeleteFunc(d.lastCallByWorker, func(_ string, at time.Duration) bool { return now-at >= leaderIsolationTimeout })
-	isCountKnown := logged.LacksWorkers || logged.HeardWorkers > 0 // an older leader logs no count
-	isOutnumbered := isCountKnown && len(d.lastCallByWorker) > takeoverMargin*logged.HeardWorkers
+	// A leader counts its workers only while it knows of a standby.
+	isOutnumbered := logged.HasStandby && len(d.lastCallByWorker) > takeoverMargin*logged.HeardWorkers
 	if !isOutnumbered || !d.isLeaderOutnumbered {
 		d.outnumberedSince = now
 	}

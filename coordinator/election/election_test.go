@@ -19,17 +19,17 @@ func TestFailureDetector_LeaderIsIsolatedOnlyIfMostWorkersKeepDialingStandby(t *
 		heardUntilSecond int // the leader hears no worker from then on
 		wantsTakeover    bool
 	}{
-		"the leader hears nobody":               {often, 1, 0, 0, true},
-		"the leader hears 2 of 50":              {often, 48, 2, never, true},
-		"the leader hears less than a third":    {often, 21, 10, never, true},
-		"the leader hears a third":              {often, 20, 10, never, false},
-		"an even split":                         {often, 25, 25, never, false},
-		"no worker calls":                       {nil, 0, 0, 0, false},
-		"new workers are redirected":            {[]int{3}, 50, 1, never, false},
-		"the workers give up":                   {[]int{1, 3}, 50, 1, never, false},
-		"the calls are far apart":               {[]int{1, 7}, 1, 0, 0, false},
-		"the leader's worker is restarting":     {often, 1, 1, 6, false},
-		"an older leader, which hears somebody": {often, 48, unknown, never, false},
+		"the leader hears nobody":            {often, 1, 0, 0, true},
+		"the leader hears 2 of 50":           {often, 48, 2, never, true},
+		"the leader hears less than a third": {often, 21, 10, never, true},
+		"the leader hears a third":           {often, 20, 10, never, false},
+		"an even split":                      {often, 25, 25, never, false},
+		"no worker calls":                    {nil, 0, 0, 0, false},
+		"new workers are redirected":         {[]int{3}, 50, 1, never, false},
+		"the workers give up":                {[]int{1, 3}, 50, 1, never, false},
+		"the calls are far apart":            {[]int{1, 7}, 1, 0, 0, false},
+		"the leader's worker is restarting":  {often, 1, 1, 6, false},
+		"the leader knows of no standby":     {often, 48, unknown, never, false},
 	} {
 		var d FailureDetector
 		takesOver := false
@@ -43,7 +43,7 @@ func TestFailureDetector_LeaderIsIsolatedOnlyIfMostWorkersKeepDialingStandby(t *
 
 			logged := ComputeLeaderLiveness(state.LeaderLiveness{}, PeerDiscovered, 0)
 			if second < c.heardUntilSecond {
-				logged = state.LeaderLiveness{HasStandby: true, HeardWorkers: max(c.heard, 0)}
+				logged = state.LeaderLiveness{HasStandby: c.heard != unknown, HeardWorkers: max(c.heard, 0)}
 			}
 			d.RecordHealthCheck(now, false, logged)
 			takesOver = takesOver || d.JudgeLeader(now, 0) == LeaderIsolated

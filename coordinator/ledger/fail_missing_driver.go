@@ -8,9 +8,9 @@ import (
 )
 
 // A job's spec doesn't show every driver that the job needs. For example, only the planning worker sees that a folder
-// is a Delta table, and plans from before drivers were optional require none. A worker that finds that it lacks a driver
-// names it in its outcome, and the stage then requires that driver, so the job waits like any other that no worker can
-// run. The requirement isn't logged, because a worker would discover it again after a failover.
+// is a Delta table. A worker that finds that it lacks a driver names it in its outcome, and the stage then requires that
+// driver, so the job waits like any other that no worker can run. The requirement isn't logged, because a worker would
+// discover it again after a failover.
 
 // reportsMissingDriver reports whether an outcome names a driver that its worker really lacks. A worker that announces
 // the driver would get the batch again and again, so its outcome counts as an ordinary failure.

@@ -144,15 +144,11 @@ func (l *Ledger) restoreFailedBatches(stage *stage) {
 		batch.lastErr = attemptError{class: span.Value.Class, failure: span.Value.Detail}
 		batch.needsCrashIsolation = span.Value.NeedsCrashIsolation
 
-		// An older snapshot lacks UsedOnlyAttempt. Its range has used an attempt of its own, unless it may be half of a
-		// split batch, which inherits the batch's failure without having run itself.
-		mayBeNewHalf := stage.job.allowsBadRecords() && batch.lastErr.class != model.ClassExpired
-		batch.rerunForbidden = batch.isAtMostOnce() && (span.Value.UsedOnlyAttempt || batch.attemptsUsed > 0 && !mayBeNewHalf)
+		batch.rerunForbidden = batch.isAtMostOnce() && span.Value.UsedOnlyAttempt
 		if span.Value.ExtraAttemptState > 0 {
 			batch.recordFailedCall()
 			batch.usedExtraAttempt = true
-			// An older snapshot can have ExtraAttemptGranted even with --retries 0.
-			batch.rerunForbidden = batch.isAtMostOnce() || span.Value.ExtraAttemptState == state.NoAttemptLeft
+			batch.rerunForbidden = span.Value.ExtraAttemptState == state.NoAttemptLeft
 		}
 		if host := span.Value.HostToAvoid; host != "" {
 			l.jobsWithFailedAttempts[stage.job.ID] = true

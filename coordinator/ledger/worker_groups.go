@@ -11,7 +11,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/resources"
 )
 
@@ -82,10 +81,9 @@ func (g *workerGroup) checkRequirements(worker *workers.Worker) placement.Reason
 	return placement.Reason{}
 }
 
-// hasProcessor reports whether a worker offers a processor, by name, because it may run any program, or because it is old
-// enough to have every driver.
+// hasProcessor reports whether a worker offers a processor, either by name or because it may run any program.
 func hasProcessor(worker *workers.Worker, name string) bool {
-	if slices.Contains(worker.Processors, name) || protocol.HasImplicitDriver(worker.Processors, name) {
+	if slices.Contains(worker.Processors, name) {
 		return true
 	}
 	return strings.HasPrefix(name, commandProcessorPrefix) && slices.Contains(worker.Processors, anyCommandProcessor)

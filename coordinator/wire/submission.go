@@ -170,10 +170,6 @@ func processorsNeededToPlan(spec *pb.JobSpec) []string {
 			processors = append(processors, jobspec.PythonProcessor(s.GetPythonOptions()))
 		}
 	}
-	// An older worker would refuse appended input, and drop the results of a stream without a sink.
-	if spec.GetFollow() != nil && (spec.GetSource().GetStdin() || jobspec.ResultGoesToClient(spec.GetSink())) {
-		processors = append(processors, protocol.StreamQueuesRequirement)
-	}
 	slices.Sort(processors)
 	return slices.Compact(processors)
 }

@@ -12,7 +12,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/buildid"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/must"
@@ -92,31 +91,6 @@ func TestEnvironment_WarnsOnMixedBuilds(t *testing.T) {
 		namesBoth := n.GetValues()["planned"] == planned && n.GetValues()["build"] == buildid.Current()
 		if (n != nil) != warns || warns && !namesBoth {
 			t.Errorf("planned by %q: the warning is %v", planned, n)
-		}
-	}
-}
-
-func TestFunction_KeepsTextColumnsOfEarlierPlan(t *testing.T) {
-	type row struct{ Tags []string }
-	functions := must.Get(function.NewRegistry(function.Map("f", func(_ context.Context, _ string, emit func(row)) error {
-		emit(row{[]string{"a"}})
-		return nil
-	})))
-	info, _ := functions.Lookup("f")
-	for requires, want := range map[string]string{
-		"function:f": `{"Tags":"[\"a\"]"}`, protocol.FunctionRequirement("f", info.Signature): `{"Tags":["a"]}`,
-	} {
-		g := commandGrant(1, "f")
-		job := g.JobContexts[0]
-		job.Spec.Stages[0].Processor = &pb.Stage_Function{Function: "f"}
-		job.Stage.Requires = []string{requires}
-		job.Stage.Steps = []*workpb.Step{
-			{Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: "f", Phase: workpb.FunctionPhase_FUNCTION_PHASE_MAP}}},
-			{Processor: &workpb.Step_Encode{Encode: &workpb.EncodeStep{Format: pb.Format_FORMAT_JSON}}},
-		}
-		got := runOnNewWorker(t, g, func(c *agent.Config) { c.Functions = functions }).GetOutput().GetInlineData()
-		if !strings.Contains(string(got), want) {
-			t.Errorf("a plan that requires %s gives %q, want %s", requires, got, want)
 		}
 	}
 }

@@ -7,7 +7,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/drivers"
-	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -64,11 +63,7 @@ func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processo
 		}
 		return python.NewUnifyStep(p.Unite), nil
 	case *workpb.Step_Function:
-		call := function.New(p.Function, a.config.Functions)
-		if protocol.WritesJSONAsText(job.GetStage(), p.Function.GetName()) {
-			call = function.WithJSONAsText(call)
-		}
-		return withBuildMismatchWarning(call, job), nil
+		return withBuildMismatchWarning(function.New(p.Function, a.config.Functions), job), nil
 	case *workpb.Step_Commit:
 		return a.newCommitStep(job, p.Commit), nil
 	case *workpb.Step_Save:

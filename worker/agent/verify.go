@@ -5,10 +5,8 @@ import (
 	"os"
 	"testing"
 
-	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/planner"
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -67,13 +65,6 @@ func (a *Agent) verifyJobContext(ctx context.Context, job *workpb.JobContext) (*
 	for _, v := range latest {
 		if v.digest == job.GetDigest() {
 			return v.allowedInputScope, nil
-		}
-	}
-
-	// Don't rely on the stage's requirements, because an older planner or coordinator knows nothing about drivers.
-	for _, name := range jobspec.RequiredDrivers(job.GetSpec(), job.GetPlan(), job.GetStage()) {
-		if !name.IsLinked() {
-			return nil, processor.MissingDriver(name)
 		}
 	}
 

@@ -4,7 +4,6 @@ import (
 	"context"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -26,8 +25,7 @@ func (r *Runner) runMergeLease(
 	}
 
 	name := jobdata.OutputName(lease.GetRange(), lease.GetFence())
-	packIntegers := protocol.AllowsBitPacking(job.GetStage())
-	merged, err := exchange.Merge(ctx, r.outputStore(ctx), name, lease.GetInputs(), packIntegers, progress.addInputRead)
+	merged, err := exchange.Merge(ctx, r.outputStore(ctx), name, lease.GetInputs(), progress.addInputRead)
 	outcome.Output = merged // even after an error, so that Run deletes it
 	outcome.Counters = &pb.Counters{RecordsOut: merged.GetRecords(), BytesOut: merged.GetBytes()}
 	if err != nil {

@@ -139,11 +139,8 @@ func (b *batchRun) connectStepsToOutput(ctx context.Context, out outputWriter) o
 // An attempt sorts its output in 1/sortMemoryDivisor of its memory.
 const sortMemoryDivisor = 8
 
-// configureShuffleWriter chooses the codec of a keyed output, and sets memory aside for sorting its rows by partition.
+// configureShuffleWriter sets memory aside for sorting a keyed output's rows by partition.
 func (b *batchRun) configureShuffleWriter(w *exchange.Writer) {
-	if protocol.AllowsBitPacking(b.job.GetStage()) {
-		w.EnableBitPacking()
-	}
 	b.stepAttempt.OutputMemoryBytes = min(b.stepAttempt.MemoryBytes/sortMemoryDivisor, exchange.MaxSortBytes)
 	w.EnablePartitionSort(exchange.SortLimits{
 		MemoryBytes: b.stepAttempt.OutputMemoryBytes, TempDir: b.runner.TempFolder.Path(), MaxTempBytes: b.runner.MaxSpillBytes,

@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
@@ -24,20 +23,17 @@ func newestCodec(o *workpb.Output) (codec byte) {
 	return codec
 }
 
-func TestShuffleOutput_IsBitPackedOnlyInNewPlanVersion(t *testing.T) {
-	const zstd, packed = 1, 2
-	for version, want := range map[string]byte{"plan:6": zstd, "plan:7": zstd, protocol.PlanVersionRequirement(): packed} {
-		b := newRunnerFixture(t)
-		b.Store = compressingStore{b.Store}
-		b.produceKeyedOutput("x", make([]uint32, 2000)...) // defines the step
-		c := newJobContext(functionStep("x"))
-		c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
-		c.Stage.Requires = []string{"sql", version}
+func TestShuffleOutput_IsBitPacked(t *testing.T) {
+	const packed = 2
+	b := newRunnerFixture(t)
+	b.Store = compressingStore{b.Store}
+	b.produceKeyedOutput("x", make([]uint32, 2000)...) // defines the step
+	c := newJobContext(functionStep("x"))
+	c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 
-		produced := b.requireDone(b.runLease(c))
-		merged := b.requireDone(b.runLease(c, withUpstreamInputs(pb.LeaseKind_LEASE_KIND_MERGE, produced, produced)))
-		if newestCodec(produced) != want || newestCodec(merged) != want {
-			t.Errorf("%s: a batch wrote the codec %d and a merge %d, want %d", version, newestCodec(produced), newestCodec(merged), want)
-		}
+	produced := b.requireDone(b.runLease(c))
+	merged := b.requireDone(b.runLease(c, withUpstreamInputs(pb.LeaseKind_LEASE_KIND_MERGE, produced, produced)))
+	if newestCodec(produced) != packed || newestCodec(merged) != packed {
+		t.Errorf("a batch wrote the codec %d and a merge %d, want %d", newestCodec(produced), newestCodec(merged), packed)
 	}
 }

@@ -24,8 +24,8 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// Config configures a worker process. A supervisor passes it to its child as JSON, so a field that is renamed needs a
-// tag with its old name. ReserveResources fills in the defaults and validates the result.
+// Config configures a worker process. A supervisor passes it to its child as JSON. ReserveResources fills in the
+// defaults and validates the result.
 type Config struct {
 	// Name is the worker's name: 1 to 63 bytes, unique in the cluster. Default: the host name and a
 	// random suffix.

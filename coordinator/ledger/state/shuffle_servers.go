@@ -84,11 +84,8 @@ func (job *Job) LocalOutputs() iter.Seq[*workpb.Output] {
 
 // OutputShuffleServers returns the workers to whose disks an output was written, the producer first.
 func OutputShuffleServers(o *workpb.Output) []*workpb.ShuffleServer {
-	switch {
-	case o.GetShuffleServer() == nil:
+	if o.GetShuffleServer() == nil {
 		return nil
-	case o.Partner == nil: // an earlier version has logged the output
-		return []*workpb.ShuffleServer{o.ShuffleServer}
 	}
 	return []*workpb.ShuffleServer{o.ShuffleServer, o.Partner}
 }

@@ -48,7 +48,7 @@ type State struct {
 type LeaderLiveness struct {
 	HasStandby   bool // the cluster has a second coordinator, so the leader writes heartbeats
 	LacksWorkers bool // the leader hears no worker; always false without a standby
-	HeardWorkers int  // how many workers the leader hears; 0 without a standby, or if an older version leads
+	HeardWorkers int  // how many workers the leader hears; 0 without a standby
 }
 
 // TermStart marks the start of a leader's term.
@@ -75,7 +75,7 @@ type SubmissionKey struct {
 	// IsClientGenerated means that the user didn't choose the key. The client generated it, so that the client can
 	// safely repeat its call.
 	IsClientGenerated bool
-	// RequestID and RequestHash are those of the job's first Settings, so no retry changes them. Older logs lack them.
+	// RequestID and RequestHash are those of the job's first Settings, so no retry changes them.
 	RequestID   string
 	RequestHash uint64
 	// JobIdentity and JobSucceeded describe the job after the ledger has forgotten it. JobIdentity stays nil for a

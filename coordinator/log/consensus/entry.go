@@ -70,9 +70,6 @@ type Entry struct {
 // after an upgrade the new leader appends to the log that the old leader wrote.
 const formatVersion = 3
 
-// oldestReadableFormat is the first format that is still read. It stays when formatVersion is raised.
-const oldestReadableFormat = 3
-
 const (
 	entryMagic       = "mlog"
 	fixedHeaderBytes = len(entryMagic) + 1 + 1 + 16 + 8 + 8 + 16 + 16 + 1 // the fields before the writer's address
@@ -84,16 +81,12 @@ var (
 	errLengthMismatch   = errors.New("its length does not match its fields")
 )
 
-// FormatError is the error for an intact object in a format that this build can't read. Its value is that format.
+// FormatError is the error for an intact object in a newer format than this build reads. Its value is that format.
 type FormatError byte
 
 // Error names both formats.
 func (e FormatError) Error() string {
-	age := "a newer"
-	if e < formatVersion {
-		age = "an older"
-	}
-	return fmt.Sprintf("%s version of Millrace has written it, in format %d, and this one reads format %d", age, byte(e), formatVersion)
+	return fmt.Sprintf("a newer version of Millrace has written it, in format %d, and this one reads format %d", byte(e), formatVersion)
 }
 
 // appendHeader appends the fields before the facts.

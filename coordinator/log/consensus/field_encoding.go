@@ -44,7 +44,7 @@ func newFieldDecoder(data []byte, magic string) (*fieldDecoder, error) {
 	if checksumStart <= len(magic) || computeChecksum(data[:checksumStart]) != Checksum(data[checksumStart:]) {
 		return nil, errChecksumMismatch
 	}
-	if format := data[len(magic)]; format < oldestReadableFormat || format > formatVersion {
+	if format := data[len(magic)]; format > formatVersion {
 		return nil, FormatError(format)
 	}
 	return &fieldDecoder{remaining: data[len(magic)+1 : checksumStart]}, nil

@@ -74,15 +74,13 @@ func TestFormat_Version3StaysReadable(t *testing.T) {
 	}
 }
 
-func TestFormat_RejectsUnsupportedVersions(t *testing.T) {
-	for format, want := range map[byte]string{oldestReadableFormat - 1: "an older version", formatVersion + 1: "a newer version"} {
-		data := encodeEntry(v3Objects[1].entry)
-		data = data[:len(data)-len(Checksum{})]
-		data[len(entryMagic)] = format
-		sum := computeChecksum(data)
-		if _, err := DecodeEntry(append(data, sum[:]...)); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("format %d: got %v, want an error about %s", format, err, want)
-		}
+func TestFormat_RejectsNewerVersion(t *testing.T) {
+	data := encodeEntry(v3Objects[1].entry)
+	data = data[:len(data)-len(Checksum{})]
+	data[len(entryMagic)] = formatVersion + 1
+	sum := computeChecksum(data)
+	if _, err := DecodeEntry(append(data, sum[:]...)); err == nil || !strings.Contains(err.Error(), "a newer version") {
+		t.Errorf("got %v, want an error about a newer version", err)
 	}
 }
 

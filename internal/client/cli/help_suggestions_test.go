@@ -22,7 +22,7 @@ func TestSuggestions_CoverGNUParallelFlags(t *testing.T) {
 	for typed, hint := range map[string]string{
 		"-0": "xargs -0", "-P4": "--concurrency", "--halt now": "--max-bad 0", "--pipe": "--batch", "-j 200%": "cores is -j", "-X": "xargs -d",
 		"--batch-format frame": "pandas",
-		"--batch-size 8":       "--batch N", "--timeout 3": "3s", "--interval 1s": "--delay",
+		"--timeout 3":          "3s", "--interval 1s": "--delay",
 	} {
 		w.want(w.runProgram("echo", strings.Fields(typed+" ::: a")...), 2, "", hint)
 	}

@@ -140,14 +140,14 @@ func openStore(ctx context.Context, at string, synced bool) (s *Store, err error
 	return s, nil
 }
 
-// checkVersion refuses a --store whose first journal has another format. The state folder is exempt, so that new jobs
+// checkVersion refuses a --store whose first journal has a newer format. The state folder is exempt, so that new jobs
 // can run.
 func (s *Store) checkVersion(ctx context.Context) error {
 	if s.isStateFolder {
 		return nil
 	}
 	for first := range s.objects.List(ctx, headerPrefix, "") {
-		if err := s.readMessage(ctx, first.Name, &journalpb.Header{}); errors.Is(err, store.ErrUnsupportedFormat) {
+		if err := s.readMessage(ctx, first.Name, &journalpb.Header{}); errors.Is(err, store.ErrNewerFormat) {
 			return err
 		}
 		break

@@ -45,24 +45,23 @@ type Config struct {
 // Crash describes the end of a child that did not announce its exit.
 type Crash struct {
 	// TotalCrashes is the number of crashes so far, including this one.
-	TotalCrashes uint32 `json:"Count"`
+	TotalCrashes uint32
 	// Reason says what happened to the child, such as "was killed by SIGKILL".
 	Reason string
 	// NoteForSuccessor is the child's message to its successor, if it called Child.Restart.
-	NoteForSuccessor []byte `json:"Note"`
+	NoteForSuccessor []byte
 }
 
 // Error returns the reason as a sentence.
 func (c *Crash) Error() string { return "the worker's process " + c.Reason }
 
-// startupMessage is the first message to a child. The JSON names of all messages must not change, because outside
-// Linux a restarted child may be an upgraded binary.
+// startupMessage is the first message to a child.
 type startupMessage struct {
-	SupervisorID       uint64 `json:"Supervisor"`
-	ProcessName        string `json:"Name"` // the name of the supervisor's process
+	SupervisorID       uint64
+	ProcessName        string // the name of the supervisor's process
 	Settings           json.RawMessage
-	InheritedFileCount int    `json:"Files"`
-	PreviousCrash      *Crash `json:"Crash"` // nil for the first child
+	InheritedFileCount int
+	PreviousCrash      *Crash // nil for the first child
 }
 
 // shutdownOrder is a message that the supervisor sends to a running child, such as a request to drain.
@@ -75,9 +74,9 @@ const (
 
 // childReport is a message from a child to its supervisor. Exactly one field is set.
 type childReport struct {
-	SettingsForSuccessor json.RawMessage `json:"Started,omitempty"` // the settings for any child that replaces this one
-	ExitAnnounced        bool            `json:"Exits,omitempty"`
-	RestartRequest       *Crash          `json:"Restart,omitempty"`
+	SettingsForSuccessor json.RawMessage `json:",omitempty"` // the settings for any child that replaces this one
+	ExitAnnounced        bool            `json:",omitempty"`
+	RestartRequest       *Crash          `json:",omitempty"`
 }
 
 // Two children start at least minRestartInterval apart. The interval doubles, up to maxRestartInterval, with each

@@ -230,7 +230,7 @@ func identityKeyForPath(path string) string {
 	return storedOptionPath(path)
 }
 
-// The field worker_labels of a job and of a stage was once called labels.
+// Stored identities call the field worker_labels of a job and of a stage labels.
 const (
 	workerLabelsField       = "worker_labels"
 	formerWorkerLabelsField = "labels"

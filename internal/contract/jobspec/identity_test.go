@@ -94,16 +94,6 @@ func TestIdentity_MatchesStreamStoredWithLabels(t *testing.T) {
 	}
 }
 
-func TestWorkerLabels_FormerNameIsRefusedWithNewName(t *testing.T) {
-	_, inJob := ParseJob([]byte(`{stages: [{sql: "SELECT 1"}], labels: {zone: a}}`), "job.yaml")
-	_, inStage := ParseJob([]byte(`{source: {files: [a]}, stages: [{command: cat, labels: {zone: a}}]}`), "job.yaml")
-	for _, err := range []error{inJob, inStage} {
-		if err == nil || !strings.HasSuffix(err.Error(), `are called "worker_labels"`) {
-			t.Errorf("got the error %v, want one that gives the new name", err)
-		}
-	}
-}
-
 func TestIdentity_IgnoresLocalTimeZone(t *testing.T) {
 	first := ComputeIdentity(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "UTC"}}, nil)
 	again := ComputeIdentity(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "CET"}}, &workpb.ClientOptions{UsesLocalTimeZone: true})

@@ -136,14 +136,6 @@ func (d *jobFileDecoder) addUnknownFieldError(path, name string, m protoreflect.
 	if parents := submessagesWithField(name, m); len(parents) > 0 {
 		hint = "it belongs under " + strings.Join(parents, " or ")
 	}
-	switch {
-	case name == formerWorkerLabelsField && slices.Contains(known, workerLabelsField):
-		hint = `the labels that select workers are called "` + workerLabelsField + `"`
-	case path == "" && name == "delay":
-		hint = `use "start_after" to start the job later, or "batch.delay" for the time between batches`
-	case path == "batch" && name == "interval":
-		hint = `the time between batches is called "delay"`
-	}
 
 	// If the hint suggests a field, don't also report that this field is missing.
 	for _, k := range known {

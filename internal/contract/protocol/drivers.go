@@ -1,11 +1,6 @@
 package protocol
 
-import (
-	"slices"
-	"strings"
-
-	"github.com/millrace/millrace/internal/contract/drivers"
-)
+import "github.com/millrace/millrace/internal/contract/drivers"
 
 // Drivers are scheduled like other processors: a worker announces those that it links, and a stage requires those that
 // its job uses. DuckDB is required as SQLProcessor, because a worker may link it and still refuse to run queries.
@@ -15,8 +10,6 @@ const (
 	SQLProcessor = "sql"
 	// DriverPrefix precedes the name of a driver in a stage's requirements and in a worker's list of processors.
 	DriverPrefix = "driver:"
-	// coreDriver distinguishes a worker without any driver from an older worker, which has all and announces none.
-	coreDriver = DriverPrefix + "core"
 )
 
 // DriverRequirement returns the processor that a stage requires in order to use a driver.
@@ -39,19 +32,13 @@ func ParseDriverRequirement(processor string) (name drivers.Name, ok bool) {
 
 // LinkedDrivers returns the processors by which a worker announces this program's drivers.
 func LinkedDrivers() []string {
-	processors := []string{coreDriver}
+	var processors []string
 	for _, name := range drivers.All {
 		if name.IsLinked() {
 			processors = append(processors, DriverPrefix+string(name))
 		}
 	}
 	return processors
-}
-
-// HasImplicitDriver reports whether a requirement is a driver that a worker has without announcing it, because the
-// worker is from before drivers were optional.
-func HasImplicitDriver(announced []string, requirement string) bool {
-	return strings.HasPrefix(requirement, DriverPrefix) && !slices.Contains(announced, coreDriver)
 }
 
 // DriverAdvice says how a worker gets a driver.

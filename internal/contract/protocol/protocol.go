@@ -4,7 +4,6 @@ package protocol
 
 import (
 	"cmp"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -13,12 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Version is this binary's version of the protocol between worker and coordinator. A
-// coordinator accepts workers of its own version and the previous one, but none below MinSupportedVersion.
+// Version is the version of the protocol between worker and coordinator. A coordinator refuses a worker of any other
+// version, so raise it only for a change that an older peer can't ignore.
 const Version uint32 = 2
-
-// MinSupportedVersion is the first version of the protocol whose messages this binary reads correctly.
-const MinSupportedVersion uint32 = 2
 
 // PlanVersion keeps older workers away from plans that they would misread. The planning worker makes its version a
 // requirement of every stage. Raise it whenever an older worker could not run the new plans correctly.
@@ -26,7 +22,7 @@ const PlanVersion = 10
 
 // minSupportedPlanVersion is the oldest version of plans that a worker still runs. It doesn't change when PlanVersion
 // is raised, because a job keeps its plan through an upgrade.
-const minSupportedPlanVersion = 6
+const minSupportedPlanVersion = 10
 
 // PlanVersionPrefix precedes a plan's version in a stage's requirements and in a worker's list of processors.
 const PlanVersionPrefix = "plan:"
@@ -43,28 +39,9 @@ func SupportedPlanVersions() (names []string) {
 	return names
 }
 
-// StreamQueuesRequirement names the first version of plans whose workers can use the coordinator as a stream's source
-// and as its sink.
-const StreamQueuesRequirement = PlanVersionPrefix + "10"
-
 // MaxOffsetsBaseBytes limits the offsets of a stream whose results the coordinator keeps, because they stay in its
 // memory. It is enough for some 50,000 input files.
 const MaxOffsetsBaseBytes = 16 << 20
-
-// bitPackingPlanVersion is the first version of plans whose workers can all read bit-packed frames.
-const bitPackingPlanVersion = 8
-
-// AllowsBitPacking reports whether a stage's keyed outputs may use bit packing. Those of a job from before an upgrade
-// may not, because older workers may still read them.
-func AllowsBitPacking(stage *workpb.StagePlan) bool {
-	for _, requirement := range stage.GetRequires() {
-		if number, isVersion := strings.CutPrefix(requirement, PlanVersionPrefix); isVersion {
-			version, err := strconv.Atoi(number)
-			return err == nil && version >= bitPackingPlanVersion
-		}
-	}
-	return false
-}
 
 // FunctionPrefix precedes the name of a Go function in a worker's list of processors. Any worker that offers
 // "function:NAME" can plan a job that calls the function.
@@ -77,12 +54,6 @@ const FunctionSignatureDigits = 16
 // is the function's signature.
 func FunctionRequirement(name, signature string) string {
 	return FunctionPrefix + name + "@" + signature
-}
-
-// WritesJSONAsText reports whether a Go function writes nested values as text in a stage, instead of as the type JSON.
-// Such a stage requires "function:NAME" without a hash, as all plans before version 9 do.
-func WritesJSONAsText(stage *workpb.StagePlan, function string) bool {
-	return slices.Contains(stage.GetRequires(), FunctionPrefix+function)
 }
 
 // ParseFunctionRequirement returns the function's name from a result of FunctionRequirement. For any other processor,

@@ -29,15 +29,13 @@ const (
 )
 
 // Merge merges keyed outputs into a single output that is sorted by key. Records with equal keys keep their order.
-// Merge holds about one frame of each input in memory, and calls progress for each frame that it writes. For
-// packIntegers, see Writer.EnableBitPacking.
+// Merge holds about one frame of each input in memory, and calls progress for each frame that it writes.
 func Merge(
-	ctx context.Context, in store.Store, name string, outputs []*workpb.Output, packIntegers bool, progress func(records, bytes int64),
+	ctx context.Context, in store.Store, name string, outputs []*workpb.Output, progress func(records, bytes int64),
 ) (*workpb.Output, error) {
 	size, rows := totalBytesAndRecords(outputs)
 	m := &outputMerger{writer: NewWriter(ctx, in, name, workpb.OutputKind_OUTPUT_KIND_KEYED), reportProgress: progress}
 	m.writer.index.fixedBlockBytes = size / maxMergedBlocks
-	m.writer.frameWriter.UseBitPacking = packIntegers
 	m.writer.output.Records = rows
 	defer m.writer.Abandon()
 

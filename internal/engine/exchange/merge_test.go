@@ -23,7 +23,7 @@ func TestMerge_IsStable(t *testing.T) {
 		if len(outputs) == 0 {
 			continue
 		}
-		merged, err := Merge(t.Context(), in, "merged", packNeighbours(t, in, random, outputs), true, noProgress)
+		merged, err := Merge(t.Context(), in, "merged", packNeighbours(t, in, random, outputs), noProgress)
 		if err != nil {
 			t.Fatal(seed, err)
 		}
@@ -68,7 +68,7 @@ func TestMerge_ReportsDamage(t *testing.T) {
 	in := store.NewMemory()
 	o := writeRows(t, in, "a", byRange, []row{{"first", "a"}, {"second", "b"}}, 1)
 	o.InlineData[strings.Index(string(o.InlineData), "second")]++
-	if merged, err := Merge(t.Context(), in, "merged", []*workpb.Output{o, o}, true, noProgress); err == nil {
+	if merged, err := Merge(t.Context(), in, "merged", []*workpb.Output{o, o}, noProgress); err == nil {
 		t.Errorf("got %v, want an error", merged)
 	}
 }

@@ -60,12 +60,10 @@ func NewWriter(ctx context.Context, in store.Store, name string, kind workpb.Out
 	w.frameWriter = jobdata.Writer{Destination: (*objectWriter)(w), Compress: store.CrossesNetwork(in)}
 	if isKeyed(w.output) {
 		w.index = &indexBuilder{}
+		w.frameWriter.UseBitPacking = true
 	}
 	return w
 }
-
-// EnableBitPacking lets the output use bit packing, which all its readers must support; see protocol.AllowsBitPacking.
-func (w *Writer) EnableBitPacking() { w.frameWriter.UseBitPacking = true }
 
 // Write writes a program's bytes.
 func (w *Writer) Write(p []byte) (int, error) {

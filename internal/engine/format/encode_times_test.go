@@ -27,7 +27,7 @@ func TestJSON_NestedTimestampsFollowRFC3339(t *testing.T) {
 	if got := string(FormatJSONLines(batch)); got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
-	// Earlier versions wrote this form to files, and stored keys and digests of it.
+	// Stored keys and digests use this form.
 	earlier := strings.NewReplacer("T", " ", "Z", "+00").Replace(want)
 	if got := string(FormatIdentityLines(batch)); got != earlier {
 		t.Errorf("the identity is %s, want %s", got, earlier)

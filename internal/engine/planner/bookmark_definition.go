@@ -33,18 +33,14 @@ const (
 	stagesDefinitionKey = "the query or command"
 )
 
-// nestedValuesDefinitionKey names the entry that a bookmark lacks if it was begun before plan version 9, when Go
-// functions wrote nested values as text.
-const nestedValuesDefinitionKey = "the type of nested values"
-
 // checkJobMatchesBookmark refuses a job whose parameters, stages or output differ from those of the earlier runs.
 func (p *planner) checkJobMatchesBookmark(ctx context.Context) error {
 	if p.bookmark == nil {
 		return nil
 	}
-	if isNew := p.bookmark.Definition[stagesDefinitionKey] == ""; isNew {
-		p.bookmark.Definition[nestedValuesDefinitionKey] = "JSON"
-	}
+	// Store format 3 requires this entry: without it, a bookmark says that its output has nested values as text.
+	p.bookmark.Definition["the type of nested values"] = "JSON"
+
 	if err := p.pinDefinitionEntry(paramsDefinitionKey, hashProto(&pb.JobSpec{Params: p.spec.GetParams()})); err != nil {
 		return err
 	}

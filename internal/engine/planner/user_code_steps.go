@@ -429,8 +429,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 		b.collectIfFormatUndeclared()
 		b.convertProgramOutput(pb.Format_FORMAT_JSON)
 	}
-	keepsText := b.keepsJSONAsText(s.GetFunction())
-	if err := b.checkInterfaceColumns(s.GetFunction(), info); err != nil && !keepsText {
+	if err := b.checkInterfaceColumns(s.GetFunction(), info); err != nil {
 		return err
 	}
 	needsRecords := info.InputColumns != nil && b.lastOutput.format != pb.Format_FORMAT_JSON
@@ -445,9 +444,6 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	if len(info.ResultColumns) > 0 {
 		result = arrowOutput(info.ResultColumns)
 	}
-	if keepsText && len(info.ResultColumns) > 0 {
-		result = arrowOutput(function.ColumnsWithJSONAsText(info.ResultColumns))
-	}
 	if err := b.prepareStageForCalls(callOptions{needsWholeBatch: info.TakesWholeBatch}); err != nil {
 		return err
 	}
@@ -456,15 +452,8 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	}
 
 	requires := protocol.FunctionRequirement(s.GetFunction(), info.Signature)
-	addResultStep := func(phase workpb.FunctionPhase) *workpb.StagePlan {
-		stage := b.addStep(b.goFunctionStep(s, phase), requires, result)
-		if keepsText {
-			requireProcessor(stage, protocol.FunctionPrefix+s.GetFunction()) // see protocol.WritesJSONAsText
-		}
-		return stage
-	}
 	if !info.IsKeyed {
-		addResultStep(workpb.FunctionPhase_FUNCTION_PHASE_MAP)
+		b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
 		if info.TakesWholeBatch { // only a function that takes whole batches can ask for a side table
 			return b.addSideTables(ctx, true)
 		}
@@ -477,7 +466,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 		appendStageReason(scatter, fmt.Sprintf("the values that %s emits are sorted and combined in each batch", s.GetFunction()))
 		ranges := &workpb.StageRead{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_RANGE, Key: "key"}
 		b.beginStage(b.newPartitionedStage(ranges), b.lastOutput)
-		gather := addResultStep(workpb.FunctionPhase_FUNCTION_PHASE_GATHER)
+		gather := b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result)
 		appendStageReason(gather, "each batch combines the values of a range of keys")
 		b.hidesBatchBoundaries = true
 		return nil
@@ -491,17 +480,8 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 		mapping.Combine = b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_COMBINE)
 		b.collectIntoOneBatch(protocol.SingleBatchReasonPrefix + "the sorted outputs are merged")
 	}
-	addResultStep(workpb.FunctionPhase_FUNCTION_PHASE_REDUCE)
+	b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
 	return nil
-}
-
-// keepsJSONAsText reports whether a Go function must write its nested values as text, because the job continues an
-// output that an earlier version has begun. Otherwise that output would contain both "[1]" and [1].
-func (p *planner) keepsJSONAsText(name string) bool {
-	if p.bookmark != nil {
-		return p.bookmark.Definition[nestedValuesDefinitionKey] == ""
-	}
-	return slices.ContainsFunc(p.job.GetPlan().GetStages(), func(s *workpb.StagePlan) bool { return protocol.WritesJSONAsText(s, name) })
 }
 
 // checkInterfaceColumns refuses to pass an earlier stage's VARCHAR column to a field that is an interface. The field is

@@ -45,8 +45,8 @@ func encodeCommitList(list *workpb.CommitList) ([]byte, error) {
 	return store.PrependFormatVersion(message), err
 }
 
-// decodeCommitList reverses encodeCommitList. If another version of Millrace has written the list, the error matches
-// store.ErrUnsupportedFormat.
+// decodeCommitList reverses encodeCommitList. If a newer version of Millrace has written the list, the error matches
+// store.ErrNewerFormat.
 func decodeCommitList(data []byte) (*workpb.CommitList, error) {
 	message, err := store.StripFormatVersion(data)
 	if err != nil {
@@ -60,10 +60,6 @@ func decodeCommitList(data []byte) (*workpb.CommitList, error) {
 func (l *folderLayout) unreadableCommitError(cause error) error {
 	if errors.Is(cause, store.ErrNewerFormat) {
 		return processor.Fatal("the record of the commit can't be read, because %v: upgrade Millrace on this machine, and run the job again", cause)
-	}
-	if errors.Is(cause, store.ErrUnsupportedFormat) {
-		return processor.Fatal("the record of the commit can't be read, because %v: run `millrace admin finish` with that version; "+
-			"or write all of %s again with --overwrite", cause, l.path)
 	}
 	return processor.Fatal("the record of the commit is damaged, so rows may be missing or doubled: move %s* out of %s, "+
 		"and keep it, because it may hold previous files; then check the folder, or write all of it again with --overwrite", l.stagingFolderName(), l.path)

@@ -88,8 +88,8 @@ func TestSend_ResumesAtCommittedOffsets(t *testing.T) {
 	}
 }
 
-// Earlier versions hashed a timestamp as DuckDB writes it, and a job must be able to continue after an upgrade.
-func TestSend_ResumesAtDigestOfEarlierVersion(t *testing.T) {
+// A stored digest covers a timestamp as DuckDB writes it, although the message has another form.
+func TestSend_ResumesAtStoredDigest(t *testing.T) {
 	digest := sha256.Sum256([]byte(`{"v":"1970-01-01 00:00:00+00"}` + "\n"))
 	b := &flakySink{}
 	b.committedOffsets = must.Get(json.Marshal(sendOffsets{RecordCount: 1, RecordsDigest: digest[:]}))

@@ -126,7 +126,7 @@ func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 	case d.state == nil || offsets.IsFinished: // there is no state to rebuild
 		d.reportLostDeadLetters(offsets)
 		d.progress = offsets.progress
-	case offsets.Epoch <= d.Epoch: // earlier versions accepted the late checkpoint of a driver that was replaced
+	case offsets.Epoch <= d.Epoch: // the checkpoint is a late one from a driver that was replaced
 		return processor.Fatal("the stream's checkpoint doesn't lead to the last results in its output, because two drivers ran at once: " +
 			"start the stream over with --overwrite, or give it another output")
 	case offsets.ClosesAfterEpoch > d.Epoch:

@@ -28,7 +28,7 @@ func (d *testDriver) runInBackground() (wait func() error) {
 	return func() error { return <-done }
 }
 
-// The ledger refuses a late checkpoint, but earlier versions may have stored one.
+// The ledger refuses a late checkpoint, but a driver doesn't rely on that.
 func TestLateCheckpoint_RepeatsNoCommit(t *testing.T) {
 	forEachQuery(t, "late", func(t *testing.T, kind string, s *appendedStream) {
 		s.keepsInput = true

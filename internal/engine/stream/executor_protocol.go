@@ -29,8 +29,7 @@ import (
 // peer.Codec, so the two can't disagree about the order of fields. The functions named code… do the same for one value,
 // and reject values that a correct peer can't send.
 //
-// Any change to these messages needs a new protocol.PlanVersion. During an upgrade, old and new workers share a
-// stream, so a new worker must keep using the old messages for a plan of an older version.
+// Any change to these messages that an older worker can't ignore needs a new protocol.Version.
 
 // wireMessage is a hello, a request or a reply.
 type wireMessage interface{ codeFields(*peer.Codec) }

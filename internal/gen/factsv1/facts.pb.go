@@ -876,7 +876,7 @@ type LivenessSet struct {
 	HasStandby bool `protobuf:"varint,1,opt,name=has_standby,json=hasStandby" json:"has_standby,omitempty"`
 	// The leader hears no worker. This is recorded only while there is a standby.
 	LacksWorkers bool `protobuf:"varint,2,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
-	// How many workers the leader hears, under the same condition. Older versions record only lacks_workers.
+	// How many workers the leader hears, under the same condition.
 	HeardWorkers  int64 `protobuf:"varint,3,opt,name=heard_workers,json=heardWorkers" json:"heard_workers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -361,7 +361,7 @@ type Attach struct {
 	// The processors that the worker can run, such as "sql", "command:PROGRAM", "command:*" for
 	// every program, "function:NAME" and "python:ENVIRONMENT". A Go function is also listed as
 	// "function:NAME@HASH", with a hash of its key, value and result columns. Each driver is listed as
-	// "driver:NAME". A worker that doesn't list "driver:core" is older, and has every driver.
+	// "driver:NAME".
 	Processors []string `protobuf:"bytes,9,rep,name=processors,proto3" json:"processors,omitempty"`
 	// The worker's location, such as a rack, for display; at most 63 bytes.
 	Zone string `protobuf:"bytes,10,opt,name=zone,proto3" json:"zone,omitempty"`
@@ -1791,8 +1791,7 @@ type Output struct {
 	// The worker that keeps the object on its own disk; absent if the object was written to the store.
 	// A shuffle server may have moved the object to the store since.
 	ShuffleServer *ShuffleServer `protobuf:"bytes,330,opt,name=shuffle_server,json=shuffleServer,proto3" json:"shuffle_server,omitempty"`
-	// The worker that keeps a second copy. It accompanies `shuffle_server`, except in the logs of
-	// earlier versions.
+	// The worker that keeps a second copy. It accompanies `shuffle_server`.
 	Partner       *ShuffleServer `protobuf:"bytes,331,opt,name=partner,proto3" json:"partner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3753,7 +3752,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x0eOverflowObject\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\x93\v\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\x8b\v\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3792,7 +3791,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x12first_retry_number\x18\xf2\x01 \x01(\rR\x10firstRetryNumber\x12:\n" +
 	"\apartner\x18\xcc\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\apartner\x12/\n" +
 	"\x13has_successful_call\x18\xcb\x02 \x01(\bR\x11hasSuccessfulCall\x12'\n" +
-	"\x0freplaces_driver\x18\x18 \x01(\bR\x0ereplacesDriverJ\x06\b\xca\x02\x10\xcb\x02\"@\n" +
+	"\x0freplaces_driver\x18\x18 \x01(\bR\x0ereplacesDriver\"@\n" +
 	"\n" +
 	"OutputList\x122\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"{\n" +

@@ -99,3 +99,11 @@ func TestDamagedBookmark_IsDetectedAndRemovable(t *testing.T) {
 		}
 	}
 }
+
+// Nothing is wrong with a bookmark in a newer format, so the advice for damage, to remove it, must not apply.
+func TestNewerBookmark_IsNotDamaged(t *testing.T) {
+	err := decodeState(testID, appendChecksum([]byte{0, 255}), nil)
+	if !errors.Is(err, store.ErrNewerFormat) || errors.Is(err, store.ErrDamaged) || !strings.Contains(err.Error(), "upgrade Millrace") {
+		t.Errorf("got %v, want the advice to upgrade", err)
+	}
+}

@@ -96,12 +96,7 @@ func decodeState(id string, data []byte, into *bookmarkpb.State) error {
 	if errors.Is(err, store.ErrNewerFormat) {
 		return fmt.Errorf("the bookmark %s can't be read, because %w: upgrade Millrace on this machine, and run the job again", id, err)
 	}
-	if err != nil {
-		return fmt.Errorf("the bookmark %s can't be read, because %w: use that version; "+
-			"or remove it with `millrace rm %[1]s` and build the output again with --overwrite", id, err)
-	}
-
-	if proto.Unmarshal(message, into) != nil {
+	if err != nil || proto.Unmarshal(message, into) != nil {
 		return damageError(id, "its state can't be decoded")
 	}
 	return nil

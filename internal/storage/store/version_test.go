@@ -5,16 +5,15 @@ import (
 	"testing"
 )
 
-func TestStripFormatVersion_AcceptsOnlySupportedRange(t *testing.T) {
-	const firstReleased = 3
-	for format := range byte(formatVersion + 2) {
-		message, err := StripFormatVersion([]byte{0, format, 'm'})
-		if format < firstReleased || format > formatVersion {
-			if !errors.Is(err, ErrUnsupportedFormat) {
-				t.Errorf("format %d: got %v, want ErrUnsupportedFormat", format, err)
-			}
-		} else if err != nil || string(message) != "m" {
-			t.Errorf("format %d: got %q, %v", format, message, err)
+func TestStripFormatVersion_TellsNewerFormatFromDamage(t *testing.T) {
+	if message, err := StripFormatVersion([]byte("\x00\x03m")); err != nil || string(message) != "m" {
+		t.Errorf("format 3: got %q, %v", message, err)
+	}
+	for data, want := range map[string]error{
+		string([]byte{0, formatVersion + 1, 'm'}): ErrNewerFormat, "": ErrDamaged, "\x00": ErrDamaged, "message": ErrDamaged,
+	} {
+		if _, err := StripFormatVersion([]byte(data)); !errors.Is(err, want) {
+			t.Errorf("%q: got %v, want %v", data, err, want)
 		}
 	}
 }

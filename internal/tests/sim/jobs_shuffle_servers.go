@@ -138,7 +138,7 @@ func (k *worker) saveOutputObject(a *attempt, out *workpb.Output, data []byte) {
 	k.w.workerLocalOutputs[out.Object] = data
 	k.addLocalOutput(out.Object)
 	out.ShuffleServer = &workpb.ShuffleServer{Address: k.shuffleAddress(), Incarnation: k.incarnation}
-	// A faulty or older worker reports without a complete second copy, which the ledger must refuse.
+	// A faulty worker reports without a complete second copy, which the ledger must refuse.
 	skipsCopy := k.w.faultOccurs(0.05) || a.Kind == model.KindMerge && k.w.chance(0.4)
 	if skipsCopy && !k.w.params.hasOnlyDataFaults && !k.w.params.hasSingleFaultKind {
 		return

@@ -175,7 +175,7 @@ func TestRows_KeepIdempotencyKeysOnReplay(t *testing.T) {
 	}
 }
 
-// Checkpoints store alerts by their keys. Earlier versions wrote a timestamp in a key as DuckDB does.
+// Checkpoints store alerts by their keys. A timestamp in a key has the form that DuckDB writes.
 func TestAlerts_TimestampKeyMatchesEarlierCheckpoint(t *testing.T) {
 	var requests bytes.Buffer
 	w := &Webhook{Spec: &pb.Webhook{Url: "http://localhost", Key: []string{"day"}}, DryRunOutput: &requests}

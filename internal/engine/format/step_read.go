@@ -99,7 +99,7 @@ func (r ReadRequest) decodeProgramOutput(ctx context.Context, in processor.Input
 			text.CSVHeaderNames = names
 			start = start[size:]
 		} else {
-			start = bytes.TrimPrefix(start, []byte(textreader.BOM))
+			start = textreader.TrimBOM(start)
 		}
 
 		// Put back the text that has already been read.

@@ -79,6 +79,9 @@ func (p *planner) planStream(ctx context.Context) (err error) {
 	if err != nil {
 		return p.wrapAsStreamOutage(err)
 	}
+	if err := source.CheckFollowable(start.InputName, start.Sample); err != nil && listing.MessageSample == nil {
+		return err
+	}
 	if p.source.traits.HasMessageSchemas {
 		err = p.inferFromMessageSchemas(ctx, listing)
 	} else {
@@ -288,6 +291,7 @@ func (p *planner) inferFromStreamSample(ctx context.Context, start *connector.Li
 		p.addNote(n)
 	}}
 	in.fileAccess.PreferLinesFormat = start.MessageSample != nil // messages have no header, so don't look for one
+	in.fileAccess.KeepsOwnBytes = start.MessageSample != nil     // one message with a NUL byte says nothing about the others
 	r := p.sourceInferenceRequest(p.listRequest(in))
 	r.IsFileStream = len(src.GetFiles()) > 0 && start.MessageSample == nil
 

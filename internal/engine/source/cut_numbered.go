@@ -55,7 +55,7 @@ func (r *Reader) openByRecordNumbers(ctx context.Context, s *workpb.Split) (_ io
 	if err := r.checkAssumedFormat(ctx, f, content.file); err != nil {
 		return nil, err
 	}
-	in, err := NewUTF8Reader(countCompressedBytes(ctx, content), r.source)
+	in, err := decodeFile(countCompressedBytes(ctx, content), r.source, f)
 	if err != nil {
 		return nil, err
 	}

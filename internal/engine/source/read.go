@@ -145,7 +145,7 @@ func (r *Reader) newPart(s *workpb.Split) processor.Part {
 		}
 		if p.IsWholeFile {
 			p.OpenTextWithHeader = r.openerWithHeader(s)
-			asStored := !p.IsCompressed && !needsTranscoding(r.source) && (f.GetSection() == nil || f.GetSection().GetPrefix())
+			asStored := !p.IsCompressed && !r.MayTranscode(f) && (f.GetSection() == nil || f.GetSection().GetPrefix())
 			p.IsPlainLocalFile = p.OpenFile != nil && asStored
 			p.PlannedFileBytes = f.GetSizeBytes()
 		}

@@ -26,16 +26,6 @@ func TestCompression_ReportsWrongExtension(t *testing.T) {
 	}
 }
 
-func TestEncoding_RejectsUTF16WithoutBOM(t *testing.T) {
-	for _, text := range []string{"\x00k\x00,\x00v\x00\n\x00x\x00,\x001\x00\n", "k\x00,\x00v\x00\n\x00x\x00,\x001\x00\n\x00"} {
-		path := writeFile(t, filepath.Join(t.TempDir(), "x.csv"), text)
-		_, _, err := listAndSniff(t, fileSource(path))
-		if failureClass(err) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "UTF-16") {
-			t.Errorf("%q: got %v", text, err)
-		}
-	}
-}
-
 // A file name that is not valid UTF-8 is refused, because names are sent in Protobuf strings, which must be UTF-8.
 func TestList_RejectsNonUTF8Names(t *testing.T) {
 	dir := t.TempDir()

@@ -274,8 +274,8 @@ func (r *Reader) FindLastRecordEnd(ctx context.Context, f *workpb.Fragment) (int
 	documents := bufio.NewScanner(cancellableReader{ctx, newSectionReader(file, f.GetSizeBytes())})
 	documents.Buffer(make([]byte, initialReadBytes), int(r.dialect.MaxRecordBytes))
 	documents.Split(func(text []byte, isLast bool) (int, []byte, error) {
-		if end == 0 && bytes.HasPrefix(text, utf8BOM) {
-			return len(utf8BOM), utf8BOM, nil
+		if head, _ := r.dialect.ScanHeader(text, isLast); end == 0 && head > 0 {
+			return head, text[:head], nil
 		}
 		if bytes.HasPrefix(bytes.TrimSpace(text), []byte("[")) {
 			return 0, nil, errors.ErrUnsupported

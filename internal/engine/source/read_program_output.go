@@ -47,7 +47,7 @@ func openProgramOutput(
 	setFileStats(f, info)
 	// Empty data roots forbid every path, so the sniffer and the reader can use only the file that is already open.
 	noPaths := &dataroots.Roots{}
-	options := Options{preopenedFile: nopCloserFile{file}, Roots: noPaths, Threads: 1, AllowUTF16: true, PreferLinesFormat: true}
+	options := Options{preopenedFile: nopCloserFile{file}, Roots: noPaths, Threads: 1, KeepsOwnBytes: true, PreferLinesFormat: true}
 	found, err := Sniff(ctx, src, []*workpb.Fragment{f}, options)
 	if err != nil {
 		file.Close()

@@ -94,7 +94,7 @@ func FuzzSplits(f *testing.F) {
 	f.Add("\ufeffa,b\n1,2", false, uint8(2), uint8(7))
 	dir := f.TempDir()
 	f.Fuzz(func(t *testing.T, text string, header bool, a, b uint8) {
-		if hasUTF16BOM([]byte(text)) || isUTF16WithoutBOM([]byte(text)) || strings.HasPrefix(strings.TrimPrefix(text, "\ufeff"), "\ufeff") ||
+		if findWideMark([]byte(text)) != nil || strings.HasPrefix(strings.TrimPrefix(text, "\ufeff"), "\ufeff") ||
 			detectBinaryFormat([]byte(text)) != 0 || startsWithJSONObjectLine([]byte(text)) || detectCompression([]byte(text)) != pb.Compression_COMPRESSION_NONE {
 			t.Skip()
 		}
@@ -288,14 +288,6 @@ func TestCompression_ReportsCorruptData(t *testing.T) {
 				t.Errorf("%s %s: got %v", what, ending, err)
 			}
 		}
-	}
-}
-
-func TestEncoding_RejectsUTF16WithBOM(t *testing.T) {
-	path := writeFile(t, filepath.Join(t.TempDir(), "x.csv"), "\xff\xfea\x00,\x00b\x00\n\x00")
-	_, _, err := listAndSniff(t, fileSource(path))
-	if failureClass(err) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "UTF-16") {
-		t.Fatalf("got %v", err)
 	}
 }
 

@@ -11,7 +11,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
-	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -24,34 +23,6 @@ import (
 const initialReadBytes = 64 << 10
 
 var initialReadBufferPool = sync.Pool{New: func() any { return new([initialReadBytes]byte) }}
-
-var utf8BOM = []byte(textreader.BOM)
-
-// hasUTF16BOM reports whether a text begins with the byte order mark of UTF-16.
-func hasUTF16BOM(b []byte) bool {
-	return len(b) >= 2 && (b[0] == 0xff && b[1] == 0xfe || b[0] == 0xfe && b[1] == 0xff)
-}
-
-// isUTF16WithoutBOM recognizes Latin text in UTF-16 without a byte order mark: every other byte is zero.
-func isUTF16WithoutBOM(b []byte) bool {
-	const minBytes, maxBytes = 8, 64
-	b = b[:min(len(b)&^1, maxBytes)]
-	if len(b) < minBytes {
-		return false
-	}
-
-	var zero [2]int
-	for i, c := range b {
-		if c == 0 {
-			zero[i%2]++
-		}
-	}
-	return zero[0] == 0 && zero[1] == len(b)/2 || zero[1] == 0 && zero[0] == len(b)/2
-}
-
-func utf16Error(path string) error {
-	return processor.Fatal("%s: is UTF-16 text: set the job's source.encoding to utf-16, or convert it to UTF-8 (iconv -f UTF-16 -t UTF-8)", path)
-}
 
 func recordTooLongError(f *workpb.Fragment, at, limit int64) error {
 	return format.WrapScanError(&textreader.RecordTooLongError{Offset: at, MaxBytes: limit}, f.GetPath())
@@ -72,8 +43,8 @@ func (r *Reader) readUntilFirstRecord(f *workpb.Fragment, in io.Reader, buffer [
 		if r.includesHeader && !mustCheckHeader {
 			return text, 0, nil
 		}
-		if hasUTF16BOM(text) {
-			return nil, 0, utf16Error(f.GetPath())
+		if mark := findWideMark(text); mark != nil {
+			return nil, 0, mark.undecodedError(f)
 		}
 		head, _ = r.dialect.ScanHeader(text, last)
 		if head >= 0 {

@@ -207,7 +207,17 @@ func (s *sniffer) sniffFile(i int) error {
 	}
 
 	// Magic bytes were matched against the raw content, but the remaining checks need UTF-8 text.
-	if needsTranscoding(s.source) {
+	mark := findWideMark(head)
+	switch {
+	case mark == nil || needsTranscoding(s.source) || formats.Lookup(t.format).IsBinary():
+	case s.options.KeepsOwnBytes:
+		f.Whole = true
+		t.unparsableErr = mark.undecodedError(f)
+	default:
+		f.Whole = true
+		f.Numbered = true
+	}
+	if f.Numbered || needsTranscoding(s.source) {
 		if head, err = s.readContentPrefix(f, buffer[:], sniffBytes, false); err != nil {
 			return err
 		}
@@ -221,13 +231,11 @@ func (s *sniffer) sniffFile(i int) error {
 		t.suggestedFormat = suggestFormatForLines(head)
 	}
 
-	isTabularText := formats.Lookup(t.format).SchemaSource == formats.InferredSchema
-	isUTF16 := hasUTF16BOM(head) && !formats.Lookup(s.Format).IsBinary() || isTabularText && isUTF16WithoutBOM(head)
-	if isUTF16 {
-		f.Whole = true
-		t.unparsableErr = utf16Error(f.GetPath())
-		if !s.options.AllowUTF16 {
-			return t.unparsableErr
+	if formats.Lookup(t.format).IsText && s.source.GetEncoding() == "" && hasNULInFirstLine(head) {
+		f.Whole = f.Whole || t.format != pb.Format_FORMAT_LINES
+		if !s.options.KeepsOwnBytes || t.format == pb.Format_FORMAT_CSV { // even for a program, a CSV header is parsed
+			t.unparsableErr = cmp.Or(t.unparsableErr, InputErrorf("%s: has NUL bytes in its first record: name its encoding, "+
+				"as in --encoding utf-16le or utf-16be, or keep the NUL bytes with --encoding utf-8", f.GetPath()))
 		}
 	}
 
@@ -239,6 +247,13 @@ func (s *sniffer) sniffFile(i int) error {
 		s.hasSeenJSONDocument.Store(true)
 	}
 	return err
+}
+
+// hasNULInFirstLine ignores empty lines and leading NUL bytes, which remain when a log is truncated under its writer.
+func hasNULInFirstLine(head []byte) bool {
+	text := bytes.TrimLeft(head, "\x00\r\n")
+	end := bytes.IndexAny(text, "\x00\r\n")
+	return end >= 0 && text[end] == 0
 }
 
 // detectInlineFormat returns JSON if every inline record is a JSON object, and otherwise "lines". It ignores blank
@@ -338,11 +353,10 @@ func (s *sniffer) checkNotInLakeTable() error {
 
 // extendJSONPrefix reads more of a JSON file if its first line doesn't end within head. It returns the extended head.
 func (s *sniffer) extendJSONPrefix(f *workpb.Fragment, head []byte) (_ []byte, err error) {
-	text := func() []byte { return bytes.TrimSpace(bytes.TrimPrefix(head, utf8BOM)) }
 	maxBytes := int64(sniffBytes)
 	switch {
 	case s.hasSeenJSONDocument.Load(): // no need to read more: all files are already read as documents
-	case bytes.HasPrefix(text(), []byte("[")): // read the whole first line: if another follows, each array is one record
+	case bytes.HasPrefix(bytes.TrimSpace(head), []byte("[")): // read the whole first line: if another follows, each array is one record
 		maxBytes += MaxRecordBytes(s.source)
 	case f.GetSizeBytes() > MaxRecordBytes(s.source) || f.GetCompression() != pb.Compression_COMPRESSION_NONE:
 		// Read on to see whether the line is very long. If it may exceed the record limit, the file must be read
@@ -351,7 +365,7 @@ func (s *sniffer) extendJSONPrefix(f *workpb.Fragment, head []byte) (_ []byte, e
 	}
 
 	// Read ever longer prefixes, until one contains a line end, the file ends, or the limit is reached.
-	for size := int64(sniffBytes); size < maxBytes && int64(len(head)) == size && bytes.IndexByte(text(), '\n') < 0; {
+	for size := int64(sniffBytes); size < maxBytes && int64(len(head)) == size && bytes.IndexByte(bytes.TrimSpace(head), '\n') < 0; {
 		size = min(maxBytes, max(8*size, longLineSniffBytes))
 		head, err = s.readContentPrefix(f, nil, size, false)
 	}
@@ -391,7 +405,8 @@ func (s *sniffer) openAndStat(f *workpb.Fragment) (File, error) {
 }
 
 // readContentPrefix detects and sets a file's compression, and returns up to size bytes from the beginning of its
-// decompressed content. Unless raw is set, the bytes are converted to UTF-8. The result may share memory with buffer.
+// decompressed content, after any byte order mark of UTF-8. Unless raw is set, the bytes are converted to UTF-8. The
+// result may share memory with buffer.
 func (s *sniffer) readContentPrefix(f *workpb.Fragment, buffer []byte, size int64, raw bool) ([]byte, error) {
 	f = withSkippedBytesIncluded(f) // peek at the file's real start: a section's first record may look like another format
 	file, err := s.openAndStat(f)
@@ -400,7 +415,8 @@ func (s *sniffer) readContentPrefix(f *workpb.Fragment, buffer []byte, size int6
 	}
 	defer file.Close()
 
-	stored := int(min(size, f.GetSizeBytes()))
+	sizeWithMark := size + int64(len(textreader.BOM))
+	stored := int(min(sizeWithMark, f.GetSizeBytes()))
 	head := slices.Grow(buffer[:0], stored)[:stored]
 	if n, err := file.ReadAt(head, 0); n < len(head) {
 		return nil, cmp.Or(checkUnchanged(file, f), unreadablePathError(f.GetPath(), err))
@@ -412,27 +428,30 @@ func (s *sniffer) readContentPrefix(f *workpb.Fragment, buffer []byte, size int6
 		found = cmp.Or(named, found) // trust the name over the content; reading will then report the mismatch
 	}
 	f.Compression = cmp.Or(s.source.GetCompression(), found)
-	if f.Compression == pb.Compression_COMPRESSION_NONE && (raw || !needsTranscoding(s.source)) {
-		return head, nil
-	}
-
-	content, err := openDecompressor(s.ctx, f, s.options)
-	if err != nil {
-		return nil, err
-	}
-	defer content.Close()
-	text := io.Reader(content)
-	if !raw {
-		if text, err = NewUTF8Reader(content, s.source); err != nil {
+	decodes := !raw && (f.Numbered || needsTranscoding(s.source))
+	if f.Compression != pb.Compression_COMPRESSION_NONE || decodes {
+		content, err := openDecompressor(s.ctx, f, s.options)
+		if err != nil {
+			return nil, err
+		}
+		defer content.Close()
+		text := io.Reader(content)
+		if decodes {
+			if text, err = decodeFile(content, s.source, f); err != nil {
+				return nil, err
+			}
+		}
+		if head, err = io.ReadAll(io.LimitReader(text, sizeWithMark)); err != nil {
 			return nil, err
 		}
 	}
-	return io.ReadAll(io.LimitReader(text, size))
+	head = textreader.TrimBOM(head)
+	return head[:min(int64(len(head)), size)], nil
 }
 
 // firstLine returns the first line if head has all of it, and otherwise "".
 func firstLine(head []byte) string {
-	line, _, found := strings.Cut(string(bytes.TrimPrefix(head, utf8BOM)), "\n")
+	line, _, found := strings.Cut(string(head), "\n")
 	if !found && len(head) == sniffBytes {
 		return ""
 	}

@@ -78,14 +78,14 @@ func (s *sniffer) sniffAllFiles() error {
 
 // compressionsInSample returns, for each expectedFileType, the compression that the sampled files of that kind have in
 // common. The compression is unspecified if these files disagree, or if one of them lacks the text format that its
-// name suggests.
+// name suggests, or needs decoding because of its byte order mark.
 func (s *sniffer) compressionsInSample(sample []int) map[expectedFileType]pb.Compression {
 	compressionByType := map[expectedFileType]pb.Compression{}
 	for _, i := range sample {
 		kind := s.fileTypeFromName(s.fragments[i])
 		t := s.fileTraits[i]
 		compression := s.fragments[i].GetCompression()
-		asNamed := formats.Lookup(t.format).IsText && t.format == kind.format && t.unparsableErr == nil
+		asNamed := formats.Lookup(t.format).IsText && t.format == kind.format && t.unparsableErr == nil && !s.fragments[i].GetNumbered()
 		if others, seen := compressionByType[kind]; !asNamed || seen && others != compression {
 			compression = pb.Compression_COMPRESSION_UNSPECIFIED
 		}
@@ -111,7 +111,7 @@ func (r *Reader) checkAssumedFormat(ctx context.Context, f *workpb.Fragment, fil
 		source:     r.source,
 		fragments:  []*workpb.Fragment{sniffed},
 		fileTraits: make([]fileTraits, 1),
-		options:    Options{preopenedFile: nopCloserFile{file}},
+		options:    Options{preopenedFile: nopCloserFile{file}, KeepsOwnBytes: r.includesHeader},
 	}
 	s.Format = r.input.Format
 	s.hasSeenJSONDocument.Store(r.input.IsJSONDocuments)
@@ -123,6 +123,8 @@ func (r *Reader) checkAssumedFormat(ctx context.Context, f *workpb.Fragment, fil
 	case sniffed.GetCompression() != f.GetCompression():
 		return processor.Fatal("%s: its compression is %s, but that of the sampled objects is %s: %s",
 			f.GetName(), jobspec.EnumShortName(sniffed.GetCompression()), jobspec.EnumShortName(f.GetCompression()), advice)
+	case sniffed.GetNumbered() && !f.GetNumbered():
+		return processor.Fatal("%s: is UTF-16 or UTF-32 text, but the sampled objects are UTF-8: %s", f.GetName(), advice)
 	case s.fileTraits[0].unparsableErr != nil:
 		return processor.Fatal("%v", s.fileTraits[0].unparsableErr)
 	case s.fileTraits[0].isJSONDocument && !r.input.IsJSONDocuments:

@@ -38,7 +38,7 @@ func GuessTextFormat(start []byte) FormatGuess {
 	if head := start[:min(len(start), sniffBytes)]; !hasTooFewLinesToSniff(head) || startsWithJSONObjectLine(head) {
 		start = head
 	}
-	text := bytes.TrimLeft(bytes.TrimPrefix(start, utf8BOM), " \t\r\n")
+	text := bytes.TrimLeft(start, " \t\r\n")
 	opensJSON := bytes.HasPrefix(text, []byte("[")) || bytes.HasPrefix(text, []byte("{"))
 	if startsWithJSONObjectLine(start) || opensJSON && isValidJSONPrefix(text) {
 		return FormatGuess{Format: pb.Format_FORMAT_JSON}
@@ -75,7 +75,7 @@ func hasTooFewLinesToSniff(head []byte) bool {
 // DetectTextFormat returns the format of GuessTextFormat. If asLines is true, the result is JSON only if the first line
 // consists of objects, and otherwise "lines".
 func DetectTextFormat(start []byte, asLines bool) pb.Format {
-	switch {
+	switch start = textreader.TrimBOM(start); {
 	case !asLines:
 		return GuessTextFormat(start).Format
 	case startsWithJSONObjectLine(start):

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // FormatByExtension returns the format that a file's extension names; unspecified if there is none.
@@ -66,7 +67,7 @@ func detectBinaryFormat(b []byte) pb.Format {
 
 // startsWithJSONObjectLine reports whether the first line consists of JSON objects. A long line may be cut off.
 func startsWithJSONObjectLine(b []byte) bool {
-	b = bytes.TrimLeft(bytes.TrimPrefix(b, utf8BOM), " \t\r\n")
+	b = bytes.TrimLeft(b, " \t\r\n")
 	if len(b) == 0 || b[0] != '{' {
 		return false
 	}
@@ -90,6 +91,7 @@ func isValidJSONPrefix(b []byte) bool {
 // ExtensionMismatchNote returns a note if an output file's content doesn't match the extension in its name, and
 // otherwise nil. The argument start holds the file's first bytes, before Millrace compresses them.
 func ExtensionMismatchNote(name string, start FilePrefix) *pb.Note {
+	start = textreader.TrimBOM(start)
 	named, plain := jobspec.CutCompressionSuffix(name)
 	namedFormat := FormatByExtension(name)
 	content := "" // describes the actual content; stays empty if it matches the name
@@ -105,7 +107,7 @@ func ExtensionMismatchNote(name string, start FilePrefix) *pb.Note {
 		content = detectUnsupportedFormat(start).name
 	case namedFormat == pb.Format_FORMAT_CSV && startsWithJSONObjectLine(start):
 		content = "JSON"
-	case namedFormat == pb.Format_FORMAT_JSON && !isValidJSONPrefix(bytes.TrimPrefix(start, utf8BOM)),
+	case namedFormat == pb.Format_FORMAT_JSON && !isValidJSONPrefix(start),
 		formats.Lookup(namedFormat).IsBinary():
 		content = "not " + formats.Lookup(namedFormat).DisplayName
 	}

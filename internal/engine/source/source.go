@@ -72,9 +72,9 @@ type Options struct {
 	// FlagForbiddingArchives makes List refuse the members of archives, unless it is empty. Its value is the flag that
 	// rules them out, for use in the error message.
 	FlagForbiddingArchives string
-	// AllowUTF16 lets Sniff accept UTF-16 text and report it in SniffResult.UnparsableErr. It is for jobs that pass the
-	// file's raw bytes to a program.
-	AllowUTF16 bool
+	// KeepsOwnBytes means that the files are passed on unchanged, as to a program, so a byte order mark doesn't cause
+	// a conversion to UTF-8.
+	KeepsOwnBytes bool
 	// PreferLinesFormat keeps Sniff from guessing that a text has a header or JSON documents.
 	PreferLinesFormat bool
 	// UsesPositionalColumns means that the job uses columns by their numbers, so lines with a delimiter are CSV.

@@ -174,7 +174,7 @@ func partitionColumnsInPath(name string) (columns []string) {
 // InspectFiles opens a sample of the named files in the folder, and describes them. The argument as is their format,
 // and may be unspecified. It returns nil if the files are empty.
 func (s OutputSurvey) InspectFiles(ctx context.Context, as pb.Format, names []string) (*ExistingOutput, error) {
-	o := Options{Roots: s.Roots, SniffEveryObject: true, AllowUTF16: true}
+	o := Options{Roots: s.Roots, SniffEveryObject: true, KeepsOwnBytes: true}
 	src := &pb.Source{Format: as}
 	files, err := s.pickSampleFiles(ctx, names)
 	if err != nil || len(files) == 0 {

@@ -82,6 +82,7 @@ func listCurrentTableFiles(ctx context.Context, t *workpb.Table, o Options) ([]*
 		named, _ := jobspec.CutCompressionSuffix(location.WithoutQuery(f.GetPath()))
 		f.Compression = cmp.Or(t.GetSource().GetCompression(), planned[f.GetPath()], named, pb.Compression_COMPRESSION_NONE)
 		f.Whole = true
+		f.Numbered = formats.Lookup(t.GetFiles().GetFormat()).IsText // any file may begin with a wideMark
 	}
 	return fragments, nil
 }

@@ -227,7 +227,8 @@ func TestObject_MismatchWithSampleFailsJob(t *testing.T) {
 		{"csv", table, "b,a\n0,7\n", `has the columns ["b" "a"]`, "a\n7\n"},
 		{"csv.gz", gzipUncompressed(table), gzipUncompressed("7,0\n"), `has the columns ["7" "0"]`, ""},
 		{"csv", table, gzipUncompressed("a,b\n7,0\n"), "its compression is gzip", "a\n7\n"},
-		{"csv", table, "a\x00,\x00b\x00\n\x00", "is UTF-16", ""},
+		{"csv", table, "a\x00,\x00b\x00\n\x00", "has NUL bytes", ""},
+		{"csv", table, "\xff\xfea\x00,\x00b\x00\n\x007\x00,\x000\x00\n\x00", "is UTF-16", "a\n7\n"},
 		{"csv", table[4:], "a,b\n7,0\n", "begins with a header", ""},
 		{"json", strings.Repeat("{\"a\": 1}\n", 3), "[\n{\"a\": 7}\n]", "is a JSON document", "a\n7\n"},
 	} {

@@ -118,15 +118,17 @@ func TestSource_HandlesEmptyFilesBOMsAndLineEndings(t *testing.T) {
 	}
 }
 
-func TestSource_QueryRefusesUTF16(t *testing.T) {
+func TestSource_UTF16EqualsItsUTF8Twin(t *testing.T) {
 	needSQL(t)
-	w := newParallelEnv(t, map[string]string{
-		"le.csv": "\xff\xfek\x00,\x00v\x00\n\x00", "be.csv": "\xfe\xff\x00k\x00,\x00v\x00\n",
-		"bare.csv": "k\x00,\x00v\x00\n\x00x\x00,\x001\x00\n\x00", "le.jsonl": "\xff\xfe{\x00}\x00\n\x00", "le.txt": "\xff\xfea\x00\n\x00",
-	})
-	for _, file := range []string{"le.csv", "be.csv", "bare.csv", "le.jsonl", "le.txt"} {
-		w.wantFailure(w.run("run", "--sql", "SELECT * FROM input", file), file, "UTF-16", "convert it to UTF-8", "iconv")
-	}
+	w := newQuickEnv(t)
+	w.write("in/be.csv", "\xfe\xff\x00k\x00,\x00v\x00\n\x00\xe9\x00,\x001\x00\n")
+	w.write("in/le.csv", "\xff\xfek\x00,\x00v\x00\n\x00\xe9\x00,\x001\x00\n\x00")
+	w.write("in/twin.csv", "k,v\né,1\n")
+	w.write("bare.txt", "k\x00\n\x00")
+	w.wantSuccess(w.run("run", "-q", "--sql", "SELECT k, v + 1 AS n FROM input", "in"), "k,n\né,2\né,2\né,2\n")
+	w.wantSuccess(w.run("run", "-q", "--each-line", "--command", "echo {k}", "in/le.csv"), "é\n")
+	w.wantFailure(w.run("run", "--sql", "SELECT * FROM input", "bare.txt"), "bare.txt", "--encoding")
+	w.wantFailure(w.run("run", "--follow", "--dry-run", "--sql", "SELECT * FROM input", "in"), "be.csv", "can't be followed")
 }
 
 func TestSource_CommandReceivesUTF16Unchanged(t *testing.T) {

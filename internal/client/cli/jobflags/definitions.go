@@ -101,7 +101,7 @@ func (f *Flags) addSourceFlags() {
 	f.addStringFlag("types", "source.types", "'name TYPE, …'", "override the detected column types, such as 'zip VARCHAR'")
 	f.addFieldFlag("hidden", "source.hidden", "also read files and folders whose names begin with . or _")
 	f.addFieldFlag("all-text", "source.all_text", "read all columns as text (VARCHAR), except those in --types")
-	f.addStringFlag("encoding", "source.encoding", "name", "the text encoding, such as latin-1 or utf-16 (default utf-8)")
+	f.addStringFlag("encoding", "source.encoding", "name", "the text encoding, such as latin-1 or utf-16 (default: by byte order mark, or utf-8)")
 	f.addFieldFlag("hive-partitioning", "source.hive_partitioning", "read folder names such as country=AT as columns; =false turns this off")
 	f.addFieldFlag("union-by-name", "source.union_by_name", "combine CSV files that have different columns, matching them by name")
 	f.addFieldFlag("max-record", "source.max_record_bytes", "the maximum size of a record (default 16MiB)")

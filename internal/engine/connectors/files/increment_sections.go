@@ -72,7 +72,7 @@ func (s *incrementalSelector) trimFilesToNewRecords(ctx context.Context) error {
 func (s *incrementalSelector) trimFileToNewRecords(
 	ctx context.Context, c *candidateFile, r *source.Reader, sniffed *workpb.Fragment,
 ) error {
-	if sniffed.GetWhole() && (!c.WasCompressed || r.TranscodesToUTF8()) {
+	if sniffed.GetWhole() && (!c.WasCompressed || r.MayTranscode(sniffed)) {
 		return nil
 	}
 

@@ -41,7 +41,7 @@ type UserCSVOptions struct {
 var candidateDelimiters = []string{",", "|", ";", "\t"}
 
 // excelSepLinePattern matches a first line such as "sep=;", with which Excel declares a file's delimiter.
-var excelSepLinePattern = regexp.MustCompile(`^\x{feff}?sep=([,|;\t])[\r\n]`)
+var excelSepLinePattern = regexp.MustCompile(`^sep=([,|;\t])[\r\n]`)
 
 // detectionWindowBytes is roughly how many bytes of a sample are used to test each delimiter.
 const detectionWindowBytes = 64 << 10

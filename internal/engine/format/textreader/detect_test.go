@@ -82,7 +82,7 @@ func TestDetectCSV_FindsDelimiterQuoteAndEscape(t *testing.T) {
 		{"2026-01-01;1,5\n2026-01-02;2,5\n", "delimiter ;; column0 DATE, column1, 2 good"},
 		{"Name;Preis, EUR\nx;1,5\ny;2,5\n", "delimiter ;; Name, Preis, EUR, 2 good"},
 		{"1,a;b\n2,c;d\n", "column0 BIGINT, column1, 2 good"},
-		{BOM + "sep=;\r\na;b\r\n1;2\r\n", "delimiter ;; skip 1; a BIGINT, b BIGINT, 1 good"},
+		{"sep=;\r\na;b\r\n1;2\r\n", "delimiter ;; skip 1; a BIGINT, b BIGINT, 1 good"},
 		{"id,t\r1,\"a\nb\nc\"\r2,\"d\ne\nf\"\r", "returns; id BIGINT, t, 2 good"},
 		{"a|b\n1|2\n", "delimiter |; a BIGINT, b BIGINT, 1 good"},
 		{"\"a,b\";\"c\"\n\"1,2\";\"x\"\n", "delimiter ;; a,b, c, 1 good"},

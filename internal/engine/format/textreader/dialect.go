@@ -29,8 +29,11 @@ const (
 // WhitespaceDelimiter is the delimiter that stands for any run of spaces and tabs.
 const WhitespaceDelimiter = `\s+`
 
-// BOM is the byte order mark of UTF-8.
+// BOM is the byte order mark of UTF-8. Whoever opens a text skips it, with Dialect.ScanHeader or TrimBOM.
 const BOM = "\xef\xbb\xbf"
+
+// TrimBOM returns the start of a text without its byte order mark.
+func TrimBOM(start []byte) []byte { return bytes.TrimPrefix(start, []byte(BOM)) }
 
 // Dialect describes how a text is written. Fields that don't apply to the text's format are ignored.
 type Dialect struct {

@@ -20,7 +20,6 @@ import (
 func DetectJSON(isMultiline bool, samples ...[]byte) ([]Column, error) {
 	var d jsonDetector
 	for _, text := range samples {
-		text = bytes.TrimPrefix(text, []byte(BOM))
 		if !isMultiline {
 			for line := range bytes.Lines(text) {
 				d.addRecord(TrimLineEnd(line))

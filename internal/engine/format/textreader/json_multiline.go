@@ -17,7 +17,7 @@ import (
 // IsMultilineJSON reports, from the start of a JSON text, whether the text needs Dialect.MultilineJSON. That is the
 // case if the text is one array, if its values span lines, or if its objects follow each other without any newline.
 func IsMultilineJSON(start []byte) bool {
-	start = bytes.TrimLeft(bytes.TrimPrefix(start, []byte(BOM)), " \t\r\n")
+	start = bytes.TrimLeft(start, " \t\r\n")
 	p := jsonParser{text: bytes.TrimRight(start, " \t\r\n")}
 	if len(p.text) == 0 {
 		return false

@@ -173,7 +173,7 @@ func TestJSON_LimitsKeyPrefixCache(t *testing.T) {
 func TestIsMultilineJSON(t *testing.T) {
 	for want, texts := range map[bool][]string{
 		true: {
-			`[]`, BOM + " [1,2]\n", `[{"a":1},{"a`, "[\n{\"a\":1}\n,{\"a\":tr", "[{\"a\":1},\n{bad}]", `[{"a":1},{bad}]`,
+			`[]`, " [1,2]\n", `[{"a":1},{"a`, "[\n{\"a\":1}\n,{\"a\":tr", "[{\"a\":1},\n{bad}]", `[{"a":1},{bad}]`,
 			"{\n \"a\": 1\n}\n", "{\n \"a\": 1,\n \"b", "{\n \"a\": bad\n}", "{}\n{\n \"a\": 1\n}", `{"a":1}{"a":2}`, `{"a":1} {"a`,
 		},
 		false: {

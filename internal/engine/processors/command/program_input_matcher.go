@@ -58,7 +58,7 @@ func sampleCSVInput(ctx context.Context, in processor.Input) (d *textreader.Dial
 		d, _ = format.InputDialect(in) // ignore the error, because the step reports it when it reads the input
 		return d, format.ColumnNames(in.Columns), readPrefixAndClose(part.OpenText(ctx))
 	case in.IsRecordPerFile && isLocal && (ext == ".csv" || ext == ".tsv"):
-		sample := textreader.Sample{Text: readPrefixAndClose(part.OpenFile())}
+		sample := textreader.Sample{Text: textreader.TrimBOM(readPrefixAndClose(part.OpenFile()))}
 		sample.IsWholeFile = len(sample.Text) < maxInputSearchBytes
 		if len(sample.Text) == 0 {
 			break

@@ -99,7 +99,7 @@ func recordEndFinder(src *pb.Source, o source.Options) source.RecordEndFinder {
 		if err != nil {
 			return 0, err
 		}
-		if !hasRecords && !in.plan.GetDocuments() || f.GetCompression() != pb.Compression_COMPRESSION_NONE {
+		if !hasRecords && !in.plan.GetDocuments() || f.GetCompression() != pb.Compression_COMPRESSION_NONE || f.GetNumbered() {
 			return 0, errors.ErrUnsupported
 		}
 		return in.newSourceReader().FindLastRecordEnd(ctx, f)

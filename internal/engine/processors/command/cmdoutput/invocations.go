@@ -26,6 +26,7 @@ type invocationOutput struct {
 	tags    []Tag
 	text    *bufio.Reader
 	isBlank bool
+	bomSize int // the length of the byte order mark that text begins with
 }
 
 func (o invocationOutput) displayName() string {
@@ -41,12 +42,6 @@ func joinTagValues(tags []Tag) string {
 		values[i] = t.Value
 	}
 	return strings.Join(values, " ")
-}
-
-func (o invocationOutput) skipBOM() {
-	if start, _ := o.text.Peek(len(textreader.BOM)); string(start) == textreader.BOM {
-		_, _ = o.text.Discard(len(start)) // can't fail, because Peek has buffered these bytes
-	}
 }
 
 // forEachInvocation calls visit for the output of each program invocation, in all parts of the input.
@@ -92,7 +87,7 @@ func (t *tableBuilder) nextInvocation(f *frameReader, text *bufio.Reader) (invoc
 		return invocationOutput{}, err
 	}
 
-	s := textreader.Sample{Text: bytes.TrimPrefix(sample, []byte(textreader.BOM)), IsWholeFile: err == io.EOF}
+	s := textreader.Sample{Text: textreader.TrimBOM(sample), IsWholeFile: err == io.EOF}
 	l := detectLayout(t.step, s)
 	// The first line also occurs in the program's input, so it is probably data. Keep it as a header only if the job
 	// declares the format and the header is proven, because a real header such as "total" may also be an input value.
@@ -101,7 +96,8 @@ func (t *tableBuilder) nextInvocation(f *frameReader, text *bufio.Reader) (invoc
 		l.headerCandidate = ""
 		l.isHeaderProven = false
 	}
-	return invocationOutput{outputLayout: l, tags: tags, text: text, isBlank: s.IsWholeFile && len(bytes.TrimSpace(s.Text)) == 0}, nil
+	isBlank := s.IsWholeFile && len(bytes.TrimSpace(s.Text)) == 0
+	return invocationOutput{outputLayout: l, tags: tags, text: text, isBlank: isBlank, bomSize: len(sample) - len(s.Text)}, nil
 }
 
 // makeInputRereadable makes the input readable several times. If the input has a single part, it may be a pipe from the

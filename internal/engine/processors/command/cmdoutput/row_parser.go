@@ -96,7 +96,7 @@ func (t *tableBuilder) readRows(output invocationOutput, visit func([]cell) erro
 		parser.currentRow = append(parser.currentRow, cell{t.findOrAddColumn(columnKey{tag.Name, true}), tag.Value, textreader.CSV})
 	}
 
-	output.skipBOM()
+	_, _ = output.text.Discard(output.bomSize) // can't fail, because these bytes are buffered
 	for scanner := textreader.NewScanner(&parser.dialect, output.text, -1); ; {
 		block, err := scanner.Next(t.scanBuffer)
 		for len(block.Text) > 0 && err == nil {

@@ -140,6 +140,8 @@ func TestSubmit_SendsSmallStdinInline(t *testing.T) {
 	c := startClusterWithBooks(t)
 	c.want(c.runClientWithStdin("a b\nc\n", "submit", "--wait", "-q", "--batch", "1/1", "--command", "wc -w", "-"), 0, "3\n")
 	c.want(c.runClientWithStdin("a b\nc", "submit", "--wait", "-q", "--command", "cat", "-"), 0, "a b\nc\n")
+	c.want(c.runClientWithStdin("\ufeffa\n", "submit", "--wait", "-q", "--command", "cat", "-"), 0, "\ufeffa\n")
+	c.want(c.runClientWithStdin("\ufeffa\n", "submit", "--wait", "-q", "--each-line", "--command", "echo {}", "-"), 0, "a\n")
 	many := strings.Repeat("x\n", 100_000)
 	c.want(c.runClientWithStdin(many, "submit", "--wait", "-q", "--command", "wc -l", "-"), 0, "100000\n")
 	c.want(c.runClientWithStdin(many, "submit", "--wait", "-q", "--batch", "1/2", "--command", "wc -l", "-"), 0, "50000\n50000\n")

@@ -138,7 +138,7 @@ func (p *planner) listRequest(in *input) connector.ListRequest {
 	}
 
 	original := cmp.Or(p.deps.DryRunSpec, p.spec)
-	r.FileOptions.KeepsOwnBytes = in.fileAccess.KeepsOwnBytes || source.FirstStepTakesRawBytes(original) && !source.FirstStepRunsPerLine(original)
+	r.FileOptions.KeepsOwnBytes = in.fileAccess.KeepsOwnBytes || source.FirstStepKeepsOwnBytes(original)
 	r.FileOptions.PreferLinesFormat = in.fileAccess.PreferLinesFormat || source.FirstStepTakesRawBytes(original)
 	r.FileOptions.UsesPositionalColumns = source.UsesPositionalColumns(original)
 	return r

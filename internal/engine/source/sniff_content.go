@@ -104,6 +104,12 @@ func FirstStepRunsPerLine(spec *pb.JobSpec) bool {
 	return FirstStepTakesRawBytes(spec) && spec.GetStages()[0].GetCommandOptions().GetEachLine()
 }
 
+// FirstStepKeepsOwnBytes reports whether a job's first step is a program that reads its input's own bytes, including
+// any byte order mark.
+func FirstStepKeepsOwnBytes(spec *pb.JobSpec) bool {
+	return FirstStepTakesRawBytes(spec) && !FirstStepRunsPerLine(spec)
+}
+
 // UsesPositionalColumns is like FirstStepRunsPerLine, for a command that has both {1} and {2}.
 func UsesPositionalColumns(spec *pb.JobSpec) bool {
 	two := make(placeholder.ColumnNames, 2)

@@ -131,6 +131,12 @@ func TestSource_UTF16EqualsItsUTF8Twin(t *testing.T) {
 	w.wantFailure(w.run("run", "--follow", "--dry-run", "--sql", "SELECT * FROM input", "in"), "be.csv", "can't be followed")
 }
 
+func TestSource_GoFunctionReceivesUTF16AsUTF8(t *testing.T) {
+	w := newParallelEnv(t, map[string]string{"a.txt": "\xff\xfe\xe9\x00\n\x00b\x00\n\x00"})
+	w.binary = functionsBinary
+	w.wantSuccess(w.run("run", "-q", "--function", "panics", "a.txt"), "é\nb\n")
+}
+
 func TestSource_CommandReceivesUTF16Unchanged(t *testing.T) {
 	const text = "\xff\xfek\x00,\x00v\x00\n\x00"
 	w := newParallelEnv(t, map[string]string{"a.csv": text})

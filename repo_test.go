@@ -69,7 +69,7 @@ func TestImports_PurePackagesUseNoIOOrClock(t *testing.T) {
 		"coordinator/ledger/model", "coordinator/ledger/state", "coordinator/ledger/placement", "coordinator/ledger/workers",
 		"coordinator/ledger/internal/blame", "coordinator/ledger/internal/verdict",
 		"internal/engine/stream/watermark", "internal/engine/stream/autotune", "internal/engine/stream/queue",
-		"internal/base/sqltype", "internal/contract/retries",
+		"internal/base/doubling", "internal/base/sqltype", "internal/contract/retries",
 	}
 	seen := 0
 	for _, p := range listPackages(t) {

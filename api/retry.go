@@ -7,6 +7,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/doubling"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
@@ -134,21 +136,10 @@ func (c *Client) canReopenStream(err error, hasReceivedData bool, startedAt time
 const minRetryDelay, maxRetryDelay = 50 * time.Millisecond, 500 * time.Millisecond
 
 // backoff counts failed attempts and waits between them.
-type backoff struct {
-	failedAttempts int
-	delay          time.Duration
-}
+type backoff struct{ failedAttempts int }
 
 // wait sleeps before the next attempt. It returns false if ctx ends first.
 func (b *backoff) wait(ctx context.Context) bool {
 	b.failedAttempts++
-	b.delay = min(max(2*b.delay, minRetryDelay), maxRetryDelay)
-	timer := time.NewTimer(b.delay)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return false
-	case <-timer.C:
-		return true
-	}
+	return sleep.For(ctx, doubling.Delay(minRetryDelay, maxRetryDelay, b.failedAttempts-1)) == nil
 }

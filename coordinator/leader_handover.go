@@ -11,6 +11,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
@@ -163,9 +164,7 @@ func (c *Coordinator) awaitStandbyCatchUp(ctx context.Context, address string, l
 			lastErr = fmt.Errorf("has read the log to entry %d of %d, so its store is failing, or is a copy of the leader's", peer.GetEntry(), leader.GetEntry())
 		}
 
-		select {
-		case <-time.After(peerPollInterval):
-		case <-ctx.Done():
+		if err := sleep.For(ctx, peerPollInterval); err != nil {
 			return lastErr
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/millrace/millrace/coordinator/election"
+	"github.com/millrace/millrace/internal/base/sleep"
 )
 
 // Coordinators share their state only through the log in the store. They call each other directly just to check on a
@@ -90,9 +91,7 @@ func (c *Coordinator) pollLeaderHealth(ctx context.Context, address string, repo
 	for timeout := peerFirstResponseTimeout; ; timeout = election.LeaderSilenceTimeout {
 		leads, _ := queryLeadership(ctx, conn, timeout) // an error counts as a failed check
 		report(leads)
-		select {
-		case <-time.After(peerPollInterval):
-		case <-ctx.Done():
+		if err := sleep.For(ctx, peerPollInterval); err != nil {
 			return
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/internal/base/sleep"
 )
 
 // When a worker's session breaks, the worker may be dead, or only briefly cut off. To find out, the leader dials
@@ -53,24 +54,15 @@ func (l *leader) startPortProbe(s *session) {
 // dialUntilRefused dials an address until it refuses the connection. It returns false if the context
 // ends first.
 func (c *Coordinator) dialUntilRefused(ctx context.Context, address string) bool {
-	for pause := initialPortProbeBackoff; ; pause *= 2 {
+	return sleep.Until(ctx, initialPortProbeBackoff, c.config.LeaseDuration, func() bool {
 		select {
 		case c.portProbeSemaphore <- struct{}{}:
 		case <-ctx.Done():
 			return false
 		}
-		refused := isConnectionRefused(ctx, c.dialWorker, address)
-		<-c.portProbeSemaphore
-		if refused {
-			return true
-		}
-
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
-			return false
-		}
-	}
+		defer func() { <-c.portProbeSemaphore }()
+		return isConnectionRefused(ctx, c.dialWorker, address)
+	}) == nil
 }
 
 // dialFunc opens a connection.

@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/cluster/relay"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -81,10 +82,8 @@ func (l *leader) authorizeRelay(ctx context.Context, lease *workpb.LeaseProof) e
 // awaitLeaseEnd blocks until an executor's lease ends or ctx is cancelled, and then returns an error.
 func (l *leader) awaitLeaseEnd(ctx context.Context, lease *workpb.LeaseProof) error {
 	for {
-		select {
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		case <-time.After(relayLeaseCheckInterval):
+		if err := sleep.For(ctx, relayLeaseCheckInterval); err != nil {
+			return err
 		}
 		if err := l.authorizeRelay(ctx, lease); err != nil {
 			return err

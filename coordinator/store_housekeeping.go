@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/base/connlimit"
+	"github.com/millrace/millrace/internal/base/doubling"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
@@ -112,7 +113,7 @@ func (h *storeHousekeeper) retryOrAbandon(queue *storeOpQueue, op storeOp, err e
 		return
 	}
 
-	op.backoff = min(max(2*op.backoff, minStoreBackoff), maxStoreBackoff)
+	op.backoff = doubling.Next(op.backoff, minStoreBackoff, maxStoreBackoff)
 	if more, ok := h.warningLimit.Allow("retry", time.Now()); ok {
 		h.l.logger.Warn("a store operation failed; retrying", "error", err, "in", op.backoff, "more", more)
 	}

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
@@ -39,16 +40,9 @@ func (c *Coordinator) createStoreProbeObject(ctx context.Context) {
 
 	c.config.Logger.Warn("workers reach the store only through this coordinator, until it accepts a write", "error", err)
 	c.goroutines.tryGo(func() {
-		for pause := minStoreBackoff; ; pause = min(2*pause, maxStoreBackoff) {
-			if err := c.writeStoreProbeObject(ctx, storeProbeRetryTimeout); err == nil {
-				c.config.Logger.Info("the store has accepted a write, so workers may use it directly")
-				return
-			}
-			select {
-			case <-time.After(pause):
-			case <-ctx.Done():
-				return
-			}
+		isAccepted := func() bool { return c.writeStoreProbeObject(ctx, storeProbeRetryTimeout) == nil }
+		if err := sleep.Until(ctx, minStoreBackoff, maxStoreBackoff, isAccepted); err == nil {
+			c.config.Logger.Info("the store has accepted a write, so workers may use it directly")
 		}
 	})
 }

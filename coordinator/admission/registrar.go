@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/base/sleep"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -96,10 +97,7 @@ func sleepAfterOverloadError(ctx context.Context, err error) {
 	if err == nil || api.CodeOf(err) != api.Full {
 		return
 	}
-	select {
-	case <-time.After(fullErrorDelay):
-	case <-ctx.Done():
-	}
+	_ = sleep.For(ctx, fullErrorDelay)
 }
 
 // gateStreamHandler wraps a streaming method's handler. The wrapper takes read permits and writes the audit log.

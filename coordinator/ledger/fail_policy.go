@@ -7,6 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/internal/base/doubling"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -196,22 +197,15 @@ func (l *Ledger) logFailedAttempt(batch *batch, fact *facts.RangeFailed) {
 // backOffBatch delays a batch's next attempt, with exponential backoff. If the batch was split from a batch that had no
 // attempts left, it gets the shortest delay.
 func (l *Ledger) backOffBatch(batch *batch) {
-	const (
-		maxDoublings       = 16 // from here on, the delay is BackoffMax; this keeps the shift from overflowing
-		maxStreamDoublings = 5  // keeps the delay short, because the whole stream waits
-	)
-	doublings := max(batch.attemptsUsed, 1) - 1
-
-	wait := l.cfg.BackoffMax
+	const maxStreamDoublings = 5 // keeps the delay short, because the whole stream waits
+	doublings := int(max(batch.attemptsUsed, 1) - 1)
 	switch {
 	case batch.attemptsInheritedFromParent >= batch.stage.attemptsPerBatch():
-		wait = l.cfg.BackoffMin
+		doublings = 0
 	case batch.stage.isUnbounded():
-		wait = min(l.cfg.BackoffMin<<min(doublings, maxStreamDoublings), wait)
-	case doublings < maxDoublings:
-		wait = min(l.cfg.BackoffMin<<doublings, wait)
+		doublings = min(doublings, maxStreamDoublings)
 	}
-	l.delayBatch(batch, l.drawJitter(wait))
+	l.delayBatch(batch, l.drawJitter(doubling.Delay(l.cfg.BackoffMin, l.cfg.BackoffMax, doublings)))
 }
 
 // drawJitter returns a random duration up to d. It uses the step's seed and the SplitMix64 finalizer.

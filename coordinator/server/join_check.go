@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 )
 
@@ -47,10 +48,8 @@ func (s *Server) discoverOtherCoordinators(ctx context.Context) (others []gossip
 	defer cancel()
 
 	for len(others) == 0 {
-		select {
-		case <-ctx.Done():
+		if err := sleep.For(ctx, peerDiscoveryPollInterval); err != nil {
 			return nil
-		case <-time.After(peerDiscoveryPollInterval):
 		}
 
 		for _, m := range s.gossip.Members() {

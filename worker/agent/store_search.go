@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/sleep"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/remote"
@@ -92,9 +93,7 @@ func (a *Agent) runDirectStoreAccessLoop(searchCtx context.Context, address, pro
 		isFirstTry = false
 		logLevel = slog.LevelDebug
 
-		select {
-		case <-time.After(storeSearchInterval):
-		case <-searchCtx.Done():
+		if err := sleep.For(searchCtx, storeSearchInterval); err != nil {
 			return
 		}
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -40,7 +41,7 @@ func (a *Agent) callStreamService(ctx context.Context, call func(workpb.StreamSe
 		case !hasWarned:
 			a.logger.Warn("a stream is waiting for the coordinator", "reason", api.AsError(err).Message)
 		}
-		sleepUnlessCancelled(ctx, fullQueueRetryDelay)
+		_ = sleep.For(ctx, fullQueueRetryDelay)
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/cluster/relay"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/remote"
@@ -34,7 +35,7 @@ func (a *Agent) acceptStreamExecutor(ctx context.Context, job uint64) (io.ReadWr
 	for ctx.Err() == nil {
 		driver := a.prepareLocalStreamDriver(job)
 		if driver == nil {
-			sleepUnlessCancelled(ctx, driverPollInterval)
+			_ = sleep.For(ctx, driverPollInterval)
 			continue
 		}
 		if conn := a.acceptExecutorDuringLease(ctx, driver); conn != nil {
@@ -83,7 +84,7 @@ func (a *Agent) dialStreamDriver(ctx context.Context, job uint64) (io.ReadWriteC
 			}
 		case a.storeRouter == nil:
 			// The coordinator is in this process, so the driver can only run on this worker. Wait for it.
-			sleepUnlessCancelled(ctx, driverPollInterval)
+			_ = sleep.For(ctx, driverPollInterval)
 		default:
 			conn, err := a.connectViaRelay(ctx, remote.LeaseFromContext(ctx))
 			if err == nil || errors.Is(err, remote.ErrTransferAbandoned) {
@@ -128,7 +129,7 @@ func (a *Agent) connectViaRelay(ctx context.Context, lease *workpb.LeaseProof) (
 		log = a.logger.Warn
 	}
 	log("a stream's driver could not be connected to another of its slots", "job", lease.GetRange().GetJob(), "error", err)
-	sleepUnlessCancelled(ctx, relayRetryDelay)
+	_ = sleep.For(ctx, relayRetryDelay)
 	return conn, err
 }
 
@@ -145,11 +146,4 @@ func passConnToStreamDriver(
 	}
 	conn.Close()
 	return false
-}
-
-func sleepUnlessCancelled(ctx context.Context, d time.Duration) {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
 }

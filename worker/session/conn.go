@@ -1,6 +1,10 @@
 package session
 
-import "time"
+import (
+	"time"
+
+	"github.com/millrace/millrace/internal/base/doubling"
+)
 
 // Each session has its own connection, which is established in three steps:
 //
@@ -94,7 +98,7 @@ func (m *Machine) dropConnection() {
 	m.flowControl.unspentLeaseCredit = 0
 	m.pendingRequest = WorkerRequest{}
 
-	maxBackoff := min(maxReconnectBackoff, minReconnectBackoff<<min(c.consecutiveFailures, maxBackoffDoublings))
+	maxBackoff := doubling.Delay(minReconnectBackoff, maxReconnectBackoff, c.consecutiveFailures)
 	backoff := m.randomDurationUpTo(maxBackoff)
 	c.consecutiveFailures++
 	c.consecutiveTimeouts = 0
@@ -118,7 +122,7 @@ func (m *Machine) dropTimedOutConnection() {
 		return
 	}
 
-	limit := min(maxOverloadBackoff, maxReconnectBackoff<<min(timeouts, maxBackoffDoublings))
+	limit := doubling.Delay(maxReconnectBackoff, maxOverloadBackoff, timeouts)
 	if c.hasEverAttached() {
 		// A leader that has been frozen waits one lease duration for its workers, so return well within that time.
 		limit = min(limit, c.leaseDuration/2)

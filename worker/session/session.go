@@ -38,8 +38,6 @@ const (
 	minReconnectBackoff, maxReconnectBackoff = 100 * time.Millisecond, time.Second
 	// maxOverloadBackoff is the maximum reconnect backoff after attempts that timed out.
 	maxOverloadBackoff = 4 * time.Second
-	// maxBackoffDoublings keeps the computation of a backoff from overflowing.
-	maxBackoffDoublings = 16
 	// attachTimeout is how long a connection may take from OpenConnection to the response to its attach.
 	attachTimeout = 5 * time.Second
 	// maxMissedHeartbeats is how many heartbeat intervals the coordinator may be silent before the worker drops the

@@ -25,6 +25,8 @@ import (
 	"fmt"
 	"math"
 	"time"
+
+	"github.com/millrace/millrace/internal/base/doubling"
 )
 
 // Time is the time since the machine started. It never decreases.
@@ -197,7 +199,7 @@ func (m *Machine) recordStoreSuccess() {
 // backOff delays the next order. Each pause is twice as long as the previous pause, up to maxBackoff.
 func (m *Machine) backOff(err error) {
 	m.lastStoreErr = err
-	m.backoffDelay = min(max(2*m.backoffDelay, minBackoff), maxBackoff)
+	m.backoffDelay = doubling.Next(m.backoffDelay, minBackoff, maxBackoff)
 	m.nextStoreOperationAt = m.now + m.backoffDelay
 }
 

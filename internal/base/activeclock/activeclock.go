@@ -6,6 +6,8 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/millrace/millrace/internal/base/sleep"
 )
 
 var (
@@ -41,9 +43,7 @@ func WithTimeout(parent context.Context, limit time.Duration, cause error) (cont
 	// A timer can't be paused, so sleep for the remaining time, and then check how far the clock has really advanced.
 	go func(began time.Time) {
 		for left := limit; left > 0; left = limit - clock.now().Sub(began) {
-			select {
-			case <-time.After(max(left, time.Millisecond)): // don't spin while the timeout is suspended
-			case <-ctx.Done():
+			if err := sleep.For(ctx, max(left, time.Millisecond)); err != nil { // don't spin while the timeout is suspended
 				return
 			}
 		}

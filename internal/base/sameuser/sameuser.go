@@ -12,6 +12,8 @@ import (
 	"net"
 	"os"
 	"time"
+
+	"github.com/millrace/millrace/internal/base/sleep"
 )
 
 // ErrOtherUser means that the peer is known to belong to another user or machine. After any other error, the peer's
@@ -44,16 +46,10 @@ func Check(c net.Conn) error {
 
 // CheckServer is like Check, for a dialed connection. It waits until the server has accepted the connection,
 // because the server's socket has no owner before that.
-func CheckServer(ctx context.Context, c net.Conn) error {
-	for pause := minAcceptPollInterval; ; pause = min(2*pause, maxAcceptPollInterval) {
-		err := Check(c)
-		if !errors.Is(err, errNotAccepted) {
-			return err
-		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
-			return err
-		}
-	}
+func CheckServer(ctx context.Context, c net.Conn) (err error) {
+	_ = sleep.Until(ctx, minAcceptPollInterval, maxAcceptPollInterval, func() bool {
+		err = Check(c)
+		return !errors.Is(err, errNotAccepted)
+	})
+	return err
 }

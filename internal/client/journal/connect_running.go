@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sleep"
 )
 
 // A run closes its socket before it writes its final journal. A client that loses the connection therefore polls
@@ -77,10 +78,8 @@ func (c *runningJobConn) awaitFinalJournal(ctx context.Context) (*viewerConn, er
 			return c.viewer, err
 		}
 
-		select {
-		case <-ctx.Done():
+		if err := sleep.For(ctx, journalPollInterval); err != nil {
 			return nil, ctx.Err()
-		case <-time.After(journalPollInterval):
 		}
 	}
 	return c.viewer, nil

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
@@ -109,10 +110,7 @@ func (p *Pool) Run(ctx context.Context) {
 			p.lastStatusLine = line
 			p.config.PrintStatus(line)
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(reportInterval):
-		}
+		_ = sleep.For(ctx, reportInterval)
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/doubling"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
@@ -320,7 +321,7 @@ func (site *launchSite) recordFailedStart(now, startedAt time.Time, reason strin
 	site.failureReason = reason
 	if startedAt.After(site.failedAt) {
 		site.failedAt = now
-		site.startBackoff = min(max(2*site.startBackoff, initialStartBackoff), maxStartBackoff)
+		site.startBackoff = doubling.Next(site.startBackoff, initialStartBackoff, maxStartBackoff)
 	}
 }
 

@@ -18,6 +18,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -248,10 +249,7 @@ func awaitUnterminatedFiles(ctx context.Context, src *pb.Source) {
 		}
 	}
 
-	select {
-	case <-time.After(longest):
-	case <-ctx.Done():
-	}
+	_ = sleep.For(ctx, longest)
 }
 
 // lacksTrailingNewline reports whether a local file is uncompressed, and ends in the middle of a line.

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"github.com/millrace/millrace/internal/base/doubling"
 )
 
 const (
@@ -72,7 +74,7 @@ func (j *seedJoiner) runJoinRound(ctx context.Context) time.Duration {
 	reachedAllSeeds := (allResolved || j.config.IsGossipOptional) && !anySeedNeedsRetry
 	switch {
 	case !connected: // retry with exponential backoff
-		j.backoff = min(max(2*j.backoff, minJoinBackoff), j.timing.maxJoinBackoff)
+		j.backoff = doubling.Next(j.backoff, minJoinBackoff, j.timing.maxJoinBackoff)
 		return jitter(j.backoff)
 	case !reachedAllSeeds || len(j.members.deadAddressesToContact()) > 0:
 		j.backoff = j.timing.maxJoinBackoff

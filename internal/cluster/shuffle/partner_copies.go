@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
@@ -210,9 +211,7 @@ func (s *Server) UploadSurvivingCopies(ctx context.Context, objects []string) {
 		}
 
 		s.config.Logger.Warn("the last copy of an output can't be uploaded to the store, and will be tried again", "error", err)
-		select {
-		case <-time.After(repairRetryDelay):
-		case <-ctx.Done():
+		if err := sleep.For(ctx, repairRetryDelay); err != nil {
 			return
 		}
 	}

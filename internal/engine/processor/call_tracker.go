@@ -9,6 +9,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/doubling"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -291,12 +292,11 @@ const (
 
 // retryBackoff returns a randomized wait before the given retry, counted from 1.
 func (c *CallTracker) retryBackoff(retry int, stepHasSucceeded bool) (pause time.Duration) {
-	exponent := min(retry-1, 10) // the cap prevents an overflow; both series have reached maxBackoff by then
 	if stepHasSucceeded || c.Policy().HasSuccessfulCall {
-		pause = min(initialBackoffAfterSuccess<<exponent, maxBackoff)
+		pause = doubling.Delay(initialBackoffAfterSuccess, maxBackoff, retry-1)
 		pause += rand.N(pause / 4)
 	} else {
-		pause = min(initialBackoffBeforeSuccess<<(2*exponent), maxBackoff)
+		pause = doubling.Delay(initialBackoffBeforeSuccess, maxBackoff, 2*(retry-1))
 		pause -= rand.N(pause / 2)
 	}
 

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/sleep"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -146,10 +147,8 @@ func (d *commitDetector) waitForCommits(ctx context.Context, o Options) (map[str
 		}
 
 		d.hasWaitedForCommit = true
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
-			return nil, context.Cause(ctx)
+		if err := sleep.For(ctx, pause); err != nil {
+			return nil, err
 		}
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -69,10 +70,7 @@ func (s *streamStep) runExecutorLease(ctx context.Context, a *processor.Attempt)
 		if raw, dialErr := s.deps.DialDriver(leaseCtx); dialErr == nil {
 			err = server.serve(ctx, leaseCtx, a, peer.New(ctx, raw))
 		}
-		select {
-		case <-time.After(redialDelay):
-		case <-leaseCtx.Done():
-		}
+		_ = sleep.For(leaseCtx, redialDelay)
 	}
 
 	if err != nil {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
@@ -121,12 +122,10 @@ func retryRun(ctx context.Context, err error, run func() error) error {
 		return err
 	}
 	for retry := 1; retry <= first.calls.Policy().MaxRetries && errors.As(err, new(*callFailure)); retry++ {
-		select {
-		case <-time.After(first.calls.StartRetryBackoff(retry, false)):
-			err = run()
-		case <-ctx.Done():
-			return context.Cause(ctx)
+		if err := sleep.For(ctx, first.calls.StartRetryBackoff(retry, false)); err != nil {
+			return err
 		}
+		err = run()
 	}
 	first.calls.RecordRetryOutcome(1, err == nil)
 	return err

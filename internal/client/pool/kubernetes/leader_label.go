@@ -7,6 +7,8 @@ import (
 	"log/slog"
 	"net/http"
 	"time"
+
+	"github.com/millrace/millrace/internal/base/sleep"
 )
 
 // A Service can't ask its pods which of them leads, so the clients' Service selects the pod that has leaderLabel. A
@@ -65,10 +67,7 @@ func (l LeaderLabeler) followProbe(ctx context.Context, api *apiClient, probes *
 		}
 		wasLeader = isLeader
 
-		select {
-		case <-ctx.Done():
-		case <-time.After(leaderProbeInterval):
-		}
+		_ = sleep.For(ctx, leaderProbeInterval)
 	}
 }
 

@@ -9,6 +9,9 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/millrace/millrace/internal/base/doubling"
+	"github.com/millrace/millrace/internal/base/sleep"
 )
 
 // Config describes the hosts, and the workers to run on them.
@@ -70,7 +73,7 @@ func (f *failureCount) recordFailure(uptime time.Duration) time.Duration {
 		*f = 0
 	}
 	*f++
-	return min(initialRetryBackoff<<min(*f-1, 16), maxRetryBackoff) // limit the shift, so that it can't overflow
+	return doubling.Delay(initialRetryBackoff, maxRetryBackoff, int(*f)-1)
 }
 
 // maxHostFailures is how often a previously working host may fail before a job stops waiting for it. The backoffs
@@ -138,10 +141,7 @@ func (w *Workers) superviseHost(index int, host Host, run runWorkerFunc) {
 		if !hasWorked || failed >= maxHostFailures {
 			w.setHostError(index, err)
 		}
-		select {
-		case <-time.After(backoff):
-		case <-w.ctx.Done():
-		}
+		_ = sleep.For(w.ctx, backoff)
 	}
 }
 

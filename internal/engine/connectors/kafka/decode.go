@@ -17,6 +17,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sr"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/access/netpolicy"
@@ -345,7 +346,7 @@ func (d *Decoder) getOrFetchSchema(ctx context.Context, id int, writtenAt time.T
 		d.notFoundAtByID[id] = time.Now()
 		isNew = time.Since(writtenAt).Abs() < maxRegistryReplicaLag
 		if isNew {
-			if err := sleepUnlessCanceled(ctx, maxRegistryReplicaLag/10); err != nil {
+			if err := sleep.For(ctx, maxRegistryReplicaLag/10); err != nil {
 				return nil, err
 			}
 		}

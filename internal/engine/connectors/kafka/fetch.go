@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -79,10 +80,8 @@ func (f *rangeFetcher) fetchWithRetries(ctx context.Context) ([]*kgo.Record, err
 		if !isRetriable || time.Now().After(deadline) {
 			return messages, err
 		}
-		select {
-		case <-time.After(requestTimeout / 100):
-		case <-ctx.Done():
-			return nil, context.Cause(ctx)
+		if err := sleep.For(ctx, requestTimeout/100); err != nil {
+			return nil, err
 		}
 	}
 }

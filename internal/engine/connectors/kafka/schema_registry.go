@@ -1,6 +1,7 @@
 package kafka
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/sr"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/format/schema"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -100,33 +102,21 @@ func (t registryTransport) RoundTrip(request *http.Request) (*http.Response, err
 }
 
 // requestWithRetries makes a request. If r.OnUnavailable is set, it retries with exponential backoff during an outage.
-func (r *SchemaRegistry) requestWithRetries(ctx context.Context, request func() error) error {
-	const initialBackoff, maxBackoff = 100 * time.Millisecond, 2 * time.Second
+func (r *SchemaRegistry) requestWithRetries(ctx context.Context, request func() error) (err error) {
 	var notifiedAt time.Time
-	for backoff := initialBackoff; ; backoff = min(2*backoff, maxBackoff) {
-		err := r.classifyError(request())
-		outage, is := errors.AsType[*RegistryUnavailableError](err)
-		switch {
-		case ctx.Err() != nil:
-			return context.Cause(ctx)
-		case !is || r.OnUnavailable == nil:
-			return err
-		case time.Since(notifiedAt) >= time.Minute:
+	_ = sleep.Until(ctx, 100*time.Millisecond, 2*time.Second, func() bool {
+		err = r.classifyError(request())
+		outage, isOutage := errors.AsType[*RegistryUnavailableError](err)
+		if !isOutage || r.OnUnavailable == nil || ctx.Err() != nil {
+			return true
+		}
+		if time.Since(notifiedAt) >= time.Minute {
 			r.OnUnavailable(outage)
 			notifiedAt = time.Now()
 		}
-		if err := sleepUnlessCanceled(ctx, backoff); err != nil {
-			return err
-		}
-	}
-}
-
-func sleepUnlessCanceled(ctx context.Context, pause time.Duration) error {
-	select {
-	case <-time.After(pause):
-	case <-ctx.Done():
-	}
-	return context.Cause(ctx)
+		return false
+	})
+	return cmp.Or(context.Cause(ctx), err)
 }
 
 // registryRejectedError is the error for a request that a registry rejects, because the user lacks a permission or the

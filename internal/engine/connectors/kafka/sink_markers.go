@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
@@ -60,10 +61,8 @@ func (s *Sink) resolveTopicAndWriterID(ctx context.Context, client *kgo.Client, 
 		if mayAppear := create && kerr.IsRetriable(err) && polls < maxTopicCreationPolls; !mayAppear {
 			return ExplainAccessDenied(err, "Write on the topic "+topic+", and Create if it doesn't exist")
 		}
-		select {
-		case <-time.After(topicCreationPollInterval):
-		case <-ctx.Done():
-			return context.Cause(ctx)
+		if err := sleep.For(ctx, topicCreationPollInterval); err != nil {
+			return err
 		}
 	}
 }

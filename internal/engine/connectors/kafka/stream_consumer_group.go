@@ -9,6 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kadm"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
@@ -36,15 +37,13 @@ type groupOffsetCommitter struct {
 // run commits offsets until ctx ends, and then once more.
 func (g *groupOffsetCommitter) run(ctx context.Context) {
 	for {
-		select {
-		case <-time.After(groupCommitInterval):
-			g.commitProcessedOffsets(ctx)
-		case <-ctx.Done():
+		if err := sleep.For(ctx, groupCommitInterval); err != nil {
 			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), finalGroupCommitTimeout)
 			defer cancel()
 			g.commitProcessedOffsets(last)
 			return
 		}
+		g.commitProcessedOffsets(ctx)
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/format/schema"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -131,10 +132,8 @@ func (s *StreamSource) waitForTopics(ctx context.Context, client *kgo.Client) ([
 		if time.Now().After(deadline) {
 			return nil, missingTopicError(s.Spec)
 		}
-		select {
-		case <-time.After(timeout / 20):
-		case <-ctx.Done():
-			return nil, context.Cause(ctx)
+		if err := sleep.For(ctx, timeout/20); err != nil {
+			return nil, err
 		}
 	}
 }
@@ -279,10 +278,7 @@ func (c *partitionConsumer) pollEndOffsets(ctx context.Context) {
 		if err == nil && dropUnselectedPartitions(c.Spec, ends) == nil {
 			c.updateLagAndIdleness(ends, requestedAt)
 		}
-		select {
-		case <-time.After(sources.BacklogPollInterval):
-		case <-ctx.Done():
-		}
+		_ = sleep.For(ctx, sources.BacklogPollInterval)
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
@@ -77,17 +78,13 @@ const databaseOutageTimeout = time.Minute
 func (t *TableSink) openSession(ctx context.Context, retryTimeout time.Duration) (*sinkSession, error) {
 	s := &sinkSession{spec: t.spec, networkRules: t.networkRules, timeZone: t.timeZone}
 	deadline := time.Now().Add(retryTimeout)
-	for backoff := 50 * time.Millisecond; ; backoff = min(2*backoff, 2*time.Second) {
-		err := s.connect(ctx)
-		if _, final := errors.AsType[*processor.Failure](err); err == nil || final || time.Now().After(deadline) {
-			return s, err
-		}
-		select {
-		case <-time.After(backoff):
-		case <-ctx.Done():
-			return s, context.Cause(ctx)
-		}
-	}
+	var err error
+	cancelled := sleep.Until(ctx, 50*time.Millisecond, 2*time.Second, func() bool {
+		err = s.connect(ctx)
+		_, isFinal := errors.AsType[*processor.Failure](err)
+		return err == nil || isFinal || time.Now().After(deadline)
+	})
+	return s, cmp.Or(cancelled, err)
 }
 
 // withSession runs a function on a new connection.

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -89,12 +90,10 @@ func (w *Webhook) postWithRetries(ctx context.Context, body alertPayload, identi
 		if _, final := errors.AsType[*processor.Failure](err); err == nil || final {
 			break
 		}
-		select {
-		case <-time.After(pause):
-			err = w.post(ctx, body, identity)
-		case <-ctx.Done():
-			return context.Cause(ctx)
+		if err := sleep.For(ctx, pause); err != nil {
+			return err
 		}
+		err = w.post(ctx, body, identity)
 	}
 	return err
 }

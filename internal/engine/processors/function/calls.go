@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -209,10 +210,8 @@ func (c *recordCaller[R]) handleSlowOrFailedCall(record R, err error) error {
 		if c.Calls.TryPostponeRetry(retry, c.hasSucceeded.Load(), c.recordPosition(), failure) {
 			return tracker.MarkFailed(reason, processor.ErrBatchEndedEarly)
 		}
-		select {
-		case <-time.After(c.Calls.StartRetryBackoff(retry, c.hasSucceeded.Load())):
-		case <-c.ctx.Done():
-			return context.Cause(c.ctx)
+		if err := sleep.For(c.ctx, c.Calls.StartRetryBackoff(retry, c.hasSucceeded.Load())); err != nil {
+			return err
 		}
 		c.isCallUndoable = true
 		err = c.callOnce(record)

@@ -12,6 +12,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/millrace/millrace/internal/base/sleep"
 )
 
 const (
@@ -73,12 +75,10 @@ func New(ctx context.Context, raw io.ReadWriteCloser) *Conn {
 
 func (c *Conn) runEveryPingInterval(do func()) {
 	for {
-		select {
-		case <-time.After(pingInterval):
-			do()
-		case <-c.ctx.Done():
+		if err := sleep.For(c.ctx, pingInterval); err != nil {
 			return
 		}
+		do()
 	}
 }
 

@@ -7,8 +7,8 @@ import (
 	"errors"
 	"maps"
 	"slices"
-	"time"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -44,10 +44,8 @@ func (s *FileSource) Sample(ctx context.Context, check SampleCheck) ([]byte, str
 		}
 
 		previous = sampledByKey
-		select {
-		case <-time.After(listInterval / 4):
-		case <-ctx.Done():
-			return nil, "", context.Cause(ctx)
+		if err := sleep.For(ctx, listInterval/4); err != nil {
+			return nil, "", err
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -177,10 +178,8 @@ func (s *FileSource) Run(ctx context.Context, format TextFormat, from Positions,
 			return nil
 		}
 
-		select {
-		case <-time.After(pollInterval):
-		case <-ctx.Done():
-			return context.Cause(ctx)
+		if err := sleep.For(ctx, pollInterval); err != nil {
+			return err
 		}
 	}
 }

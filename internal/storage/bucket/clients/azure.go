@@ -22,6 +22,7 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blockblob"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
@@ -283,7 +284,7 @@ func (a azureClient) copyObject(ctx context.Context, from, to, id string) (strin
 		return interpretCopyStatus(derefOrZero(resp.CopyID), derefOrZero(resp.CopyStatus))
 	}
 
-	sleep(ctx, copyPollInterval)
+	_ = sleep.For(ctx, copyPollInterval)
 	p, err := target.GetProperties(ctx, nil)
 	if err != nil {
 		return id, convertAzureError(err)

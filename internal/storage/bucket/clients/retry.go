@@ -10,8 +10,10 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"github.com/millrace/millrace/internal/base/doubling"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/base/netwait"
+	"github.com/millrace/millrace/internal/base/sleep"
 )
 
 const (
@@ -63,7 +65,7 @@ func (s *serverState) retry(ctx context.Context, key string, request func() erro
 	}
 
 	var firstFailure time.Time
-	for try, backoff := 1, initialBackoff; ctx.Err() == nil; try, backoff = try+1, min(2*backoff, maxBackoff) {
+	for try := 1; ctx.Err() == nil; try++ {
 		err := request()
 		if err == nil {
 			return nil
@@ -90,7 +92,7 @@ func (s *serverState) retry(ctx context.Context, key string, request func() erro
 			s.warnRetrying(s.toPublicError(key, f))
 		}
 
-		sleep(ctx, rand.N(backoff))
+		_ = sleep.For(ctx, rand.N(doubling.Delay(initialBackoff, maxBackoff, try-1)))
 	}
 	return ctx.Err()
 }
@@ -108,13 +110,5 @@ func (s *serverState) neverReachedFailure(cause *requestFailure) *requestFailure
 func (s *serverState) warnRetrying(err error) {
 	if log := logger.Load(); log != nil {
 		s.warningRateLimit.Do(func() { log.Warn("a request keeps failing, and is retried", "error", err) })
-	}
-}
-
-// sleep waits for the duration d, or until ctx ends.
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
@@ -198,10 +199,8 @@ func (c *LeaderConn) CallWithRetry(ctx context.Context, call func(grpc.ClientCon
 			return c.abandonTransfer(ctx, now.leader, err)
 		}
 
-		select {
-		case <-ctx.Done():
+		if err := sleep.For(ctx, retryDelay); err != nil {
 			return ctx.Err()
-		case <-time.After(retryDelay):
 		}
 	}
 }

@@ -12,6 +12,8 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/doubling"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
@@ -324,11 +326,9 @@ func (c *catalogTable) Commit(ctx context.Context, change *lake.Change) error {
 		}
 
 		// Back off exponentially, with jitter. A lost race doubles the limit, and any other failure multiplies it by 8.
-		backoff := min(maxCommitBackoff, 10*time.Millisecond<<min(races+3*failures, 10))
-		select {
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		case <-time.After(rand.N(backoff)):
+		backoff := doubling.Delay(10*time.Millisecond, maxCommitBackoff, races+3*failures)
+		if err := sleep.For(ctx, rand.N(backoff)); err != nil {
+			return err
 		}
 	}
 }

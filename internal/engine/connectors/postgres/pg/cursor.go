@@ -11,6 +11,8 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/doubling"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -231,7 +233,7 @@ func (t *Table) waitForOpenTransactions(ctx context.Context, cursor *workpb.Curs
 	// Ignore the transactions that began after CaptureCursor. Prepared ones have new IDs, so they all count.
 	open = slices.DeleteFunc(open, func(w openTransaction) bool { return w.BackendPID != 0 && !slices.Contains(cursor.GetWriters(), w.ID) })
 
-	for started, backoff := time.Now(), time.Millisecond; err == nil && len(open) > 0; backoff = min(2*backoff, maxBackoff) {
+	for started, polls := time.Now(), 0; err == nil && len(open) > 0; polls++ {
 		switch waited := time.Since(started); {
 		case waited > openTransactionWaitTimeout:
 			return processor.Fatal("open transactions in PostgreSQL may still add rows to %s, and have not ended in %v: %s; run the job again when they have",
@@ -241,9 +243,7 @@ func (t *Table) waitForOpenTransactions(ctx context.Context, cursor *workpb.Curs
 				"table", t.Table, "transactions", formatOpenTransactions(open)))
 			notify = nil
 		}
-		select {
-		case <-time.After(backoff):
-		case <-ctx.Done():
+		if err := sleep.For(ctx, doubling.Delay(time.Millisecond, maxBackoff, polls)); err != nil {
 			return ctx.Err()
 		}
 

@@ -5,13 +5,13 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/dustin/go-humanize/english"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
-	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -336,7 +336,7 @@ func explainIncompleteResult(job *state.Job) string {
 				items += stage.CumulativeTotals().Counters.GetRecordsIn()
 			}
 		}
-		reasons = append(reasons, fmt.Sprintf("%s failed, out of %d", placement.FormatCount(int(failed), "item", "items"), max(items, failed)))
+		reasons = append(reasons, fmt.Sprintf("%s failed, out of %d", english.Plural(int(failed), "item", "items"), max(items, failed)))
 	}
 	if job.HasSkippedInput() {
 		reasons = append(reasons, "the job has skipped input that needs your decision (see its notes)")

@@ -5,11 +5,12 @@ import (
 	"math"
 	"slices"
 
+	"github.com/dustin/go-humanize/english"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/model"
-	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -318,7 +319,7 @@ func tooManyBadRecordsNote(bad int64, allowed jobspec.BadRecordLimit) *pb.Note {
 	if allowed.MaxFraction > 0 {
 		limit = fmt.Sprintf("%.10g%%", 100*allowed.MaxFraction)
 	}
-	cause := note.TooManyBad.New("records", placement.FormatCount(int(bad), "record is", "records are"), "allowed", limit)
+	cause := note.TooManyBad.New("records", english.Plural(int(bad), "record is", "records are"), "allowed", limit)
 	if allowed.AllowsNone() { // the user has set no limit
 		cause.Text = "bad record"
 	}

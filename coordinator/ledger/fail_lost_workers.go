@@ -5,9 +5,10 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
-	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
@@ -59,7 +60,7 @@ func (l *Ledger) failJobOnceOtherBatchesEnd(lostBatch *batch) {
 }
 
 func formatLostBatchReason(batch *batch) string {
-	times := placement.FormatCount(int(batch.consecutiveLosses), "time", "times")
+	times := english.Plural(int(batch.consecutiveLosses), "time", "times")
 	// If the worker itself reported the loss, then only the output was lost.
 	isReported := batch.lastErr.fence != (model.Fence{})
 	if isReported {

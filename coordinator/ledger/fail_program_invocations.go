@@ -3,10 +3,11 @@ package ledger
 import (
 	"strconv"
 
+	"github.com/dustin/go-humanize/english"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/model"
-	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -167,7 +168,7 @@ func (s *stage) checkFailedInvocations(outcome *workpb.Outcome) *facts.JobFailur
 
 	failedInAllStages := s.job.badRecordCount() + s.job.badRecordsAddedBy(outcome)
 	return s.newInvocationsFailure(note.InvocationsMissing.New(
-		"invocations", placement.FormatCount(int(failed), "invocation", "invocations"),
+		"invocations", english.Plural(int(failed), "invocation", "invocations"),
 		"reason", reason,
 		"limit", strconv.FormatInt(failedInAllStages, 10),
 		"detail", s.formatMaxBadAdvice("--max-bad allows failed invocations"),

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/dustin/go-humanize/english"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
@@ -52,7 +54,7 @@ func (l *Ledger) buildWorkerView(worker *workers.Worker, at model.Time) placemen
 	}
 	view.JobsExcludingHostCount = len(l.JobsExcludingHost(worker.Host))
 	if view.JobsExcludingHostCount > 0 && view.StateReason == "" {
-		jobs := placement.FormatCount(view.JobsExcludingHostCount, "job", "jobs")
+		jobs := english.Plural(view.JobsExcludingHostCount, "job", "jobs")
 		view.StateReason = "its host is excluded from " + jobs + ", after repeated failures that no other host has reproduced"
 	}
 	if worker.PassedOverFor != "" && at.Sub(worker.PassedOverAt) < passedOverDisplayPeriod && view.StateReason == "" {

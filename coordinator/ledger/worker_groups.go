@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dustin/go-humanize/english"
+
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -68,7 +70,7 @@ func (g *workerGroup) checkRequirements(worker *workers.Worker) placement.Reason
 		}
 	}
 	if n := g.needs.GPUs.DeviceCount(); worker.GPUs < n {
-		return placement.Reason{Kind: placement.LacksGPUs, Detail: placement.FormatCount(n, "GPU", "GPUs")}
+		return placement.Reason{Kind: placement.LacksGPUs, Detail: english.Plural(n, "GPU", "GPUs")}
 	}
 	if g.slotsForDeclaredMemory(worker) > worker.Slots {
 		return placement.Reason{Kind: placement.LacksMemory, Detail: resources.FormatMemory(g.needs.MemoryBytes)}

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/dustin/go-humanize/english"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 )
@@ -20,11 +22,11 @@ func PoolStateReason(p *pb.Pool) Reason {
 	var state string
 	switch {
 	case p.Pending > 0:
-		state = "has " + FormatCount(int(p.Pending), "worker", "workers") + " pending"
+		state = "has " + english.Plural(int(p.Pending), "worker", "workers") + " pending"
 	case p.Reason != "":
 		state = "starts no worker now"
 	case p.Attached >= p.Max:
-		state = "is at its limit of " + FormatCount(int(p.Max), "worker", "workers") + " (--max)"
+		state = "is at its limit of " + english.Plural(int(p.Max), "worker", "workers") + " (--max)"
 	default:
 		state = "starts workers as they are needed"
 	}
@@ -54,5 +56,5 @@ type LostAttempts struct {
 // String returns a note for the job's user.
 func (lost LostAttempts) String() string {
 	return fmt.Sprintf("%s lost to workers that left, after running for up to %v; if that continues, %s",
-		FormatCount(lost.Count, "attempt was", "attempts were"), RoundForDisplay(lost.LongestRunTime), longBatchAdvice)
+		english.Plural(lost.Count, "attempt was", "attempts were"), RoundForDisplay(lost.LongestRunTime), longBatchAdvice)
 }

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
+
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
@@ -167,11 +169,11 @@ func (r Reason) String() string {
 		return "the job is paused"
 	case AwaitsReconnects:
 		return fmt.Sprintf("the leader is new: %s may still be running the job, and %s given %v to reconnect",
-			FormatCount(r.Count, "worker", "workers"), isOrAre(r.Count), RoundForDisplay(r.TimeLeft))
+			english.Plural(r.Count, "worker", "workers"), isOrAre(r.Count), RoundForDisplay(r.TimeLeft))
 	case AtConcurrencyLimit:
 		return fmt.Sprintf("the job is at its concurrency limit: %d", r.Count)
 	case AtRateLimit:
-		return "the job is at its rate limit (--rate), which needs only " + FormatCount(r.Count, "batch", "batches") + " at a time"
+		return "the job is at its rate limit (--rate), which needs only " + english.Plural(r.Count, "batch", "batches") + " at a time"
 	case AtSlotQuota:
 		return fmt.Sprintf("the user `%s` is at the slot quota: %d", r.Detail, r.Count)
 	case AwaitsStartTime:
@@ -180,7 +182,7 @@ func (r Reason) String() string {
 		return fmt.Sprintf("the next batch starts in %v (--delay)", RoundForDisplay(r.TimeLeft))
 	case InRetryBackoff:
 		text := fmt.Sprintf("%s failed and %s waiting for a retry, the first in %v",
-			FormatCount(r.Count, "batch has", "batches have"), isOrAre(r.Count), RoundForDisplay(r.TimeLeft))
+			english.Plural(r.Count, "batch has", "batches have"), isOrAre(r.Count), RoundForDisplay(r.TimeLeft))
 		if r.Detail == "" {
 			return text
 		}
@@ -191,18 +193,18 @@ func (r Reason) String() string {
 			nextTrial = fmt.Sprintf("retrying one in %v", RoundForDisplay(r.TimeLeft))
 		}
 		return fmt.Sprintf("%s failed with the same error, and none has succeeded since; %s: %s",
-			FormatCount(r.Count, "batch has", "batches have"), nextTrial, r.Detail)
+			english.Plural(r.Count, "batch has", "batches have"), nextTrial, r.Detail)
 	case AwaitsDiskSpace:
 		if r.TimeLeft == 0 {
 			return "the job waits for room: " + r.Detail
 		}
 		minutes := int((r.TimeLeft + time.Minute - 1) / time.Minute)
-		return fmt.Sprintf("the job waits for room, for up to %s more: %s", FormatCount(minutes, "minute", "minutes"), r.Detail)
+		return fmt.Sprintf("the job waits for room, for up to %s more: %s", english.Plural(minutes, "minute", "minutes"), r.Detail)
 	case AwaitsDiagnosis:
 		return fmt.Sprintf("%s no retries left; the other batches will show whether the data is at fault",
-			FormatCount(r.Count, "batch has", "batches have"))
+			english.Plural(r.Count, "batch has", "batches have"))
 	case AllBatchesLeased:
-		return "all remaining batches are assigned to workers: " + FormatCount(r.Count, "attempt", "attempts")
+		return "all remaining batches are assigned to workers: " + english.Plural(r.Count, "attempt", "attempts")
 	case AwaitsUpstreamStage:
 		if r.Total == 1 {
 			return fmt.Sprintf("stage `%s` waits for the previous stage, which is one batch", r.Detail)
@@ -285,14 +287,6 @@ func (r Reason) formatWorkerReason() string {
 		return fmt.Sprintf("1 of %d workers %s", r.Total, one)
 	}
 	return fmt.Sprintf("%d of %d workers %s", r.Count, r.Total, many)
-}
-
-// FormatCount returns n followed by the singular or the plural.
-func FormatCount(n int, one, many string) string {
-	if n == 1 {
-		return "1 " + one
-	}
-	return fmt.Sprintf("%d %s", n, many)
 }
 
 func isOrAre(n int) string {

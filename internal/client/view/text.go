@@ -5,30 +5,22 @@ package view
 
 import (
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
 // FormatInt formats a number with thousands separators: 1,234,567.
-func FormatInt(n int64) string {
-	if -1000 < n && n < 1000 {
-		return strconv.FormatInt(n, 10)
-	}
-	return fmt.Sprintf("%s,%03d", FormatInt(n/1000), max(n%1000, -(n%1000)))
-}
+func FormatInt(n int64) string { return humanize.Comma(n) }
 
 // FormatCount formats a number with its noun: 1 batch, 2 batches.
-func FormatCount(n int64, one, many string) string {
-	if n == 1 {
-		return "1 " + one
-	}
-	return FormatInt(n) + " " + many
-}
+func FormatCount(n int64, one, many string) string { return english.Plural(int(n), one, many) }
 
 // FormatBytes formats a number of bytes in decimal units: 84.1 MB.
 func FormatBytes(n int64) string {

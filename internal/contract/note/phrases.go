@@ -5,15 +5,14 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/dustin/go-humanize/english"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// FormatCount returns a phrase such as "1 file" or "3 files".
+// FormatCount returns a phrase such as "1 file" or "3 files". It has no thousands separators, because plans store it.
 func FormatCount(n int64, what string) string {
-	if n == 1 {
-		return "1 " + what
-	}
-	return fmt.Sprintf("%d %ss", n, what)
+	return fmt.Sprint(n, " ", english.PluralWord(int(n), what, ""))
 }
 
 // FormatCountSuchAs returns a phrase such as "1 file," or "3 files, such as". A note continues it with the first name.

@@ -224,7 +224,7 @@ func countLeadingInScope(src *pb.Source, fragments []*workpb.Fragment) (n int) {
 // list anyway, because another entry names them.
 func (w *fileWalker) warnSkippedPaths(list []*workpb.Fragment, nameOf func(path string) string, notify func(*pb.Note)) {
 	if len(w.escapingSymlinkErrors) > 0 {
-		notify(note.SkippedLinks.New("links", formatCount(len(w.escapingSymlinkErrors), "link", "links"), "reason", w.escapingSymlinkErrors[0].Error()))
+		notify(note.SkippedLinks.New("links", note.FormatCount(int64(len(w.escapingSymlinkErrors)), "link"), "reason", w.escapingSymlinkErrors[0].Error()))
 	}
 
 	// A path was not skipped after all if it is a listed file, or one of its ancestors.
@@ -241,10 +241,10 @@ func (w *fileWalker) warnSkippedPaths(list []*workpb.Fragment, nameOf func(path 
 		}
 	}
 	if some := paths[true]; len(some) > 0 {
-		notify(note.SkippedHidden.New("files", formatCount(len(some), "hidden file or folder,", "hidden files or folders, such as"), "file", nameOf(slices.Min(some))))
+		notify(note.SkippedHidden.New("files", note.FormatCountSuchAs(len(some), "hidden file or folder", "hidden files or folders"), "file", nameOf(slices.Min(some))))
 	}
 	if some := paths[false]; len(some) > 0 {
-		notify(note.SkippedSpecial.New("files", formatCount(len(some), "pipe, device or link in a loop,", "pipes, devices or links in a loop, such as"), "file", nameOf(slices.Min(some))))
+		notify(note.SkippedSpecial.New("files", note.FormatCountSuchAs(len(some), "pipe, device or link in a loop", "pipes, devices or links in a loop"), "file", nameOf(slices.Min(some))))
 	}
 }
 
@@ -260,15 +260,8 @@ func warnRepeatedFiles(list []*workpb.Fragment, notify func(*pb.Note)) {
 		}
 	}
 	if len(repeated) > 0 {
-		notify(note.RepeatedFiles.New("files", formatCount(len(repeated), "file is repeated,", "files are repeated, such as"), "file", repeated[0]))
+		notify(note.RepeatedFiles.New("files", note.FormatCountSuchAs(len(repeated), "file is repeated", "files are repeated"), "file", repeated[0]))
 	}
-}
-
-func formatCount(n int, one, many string) string {
-	if n == 1 {
-		return "1 " + one
-	}
-	return fmt.Sprint(n, " ", many)
 }
 
 // userFacingPath returns a file's path as the user would write it. If the source's entry is an absolute path, the

@@ -102,7 +102,7 @@ func (l *leasedDriver) warnDroppedBatch(now time.Time) {
 
 // String describes the last batch for the stream's status, with each wanted value beside the measured one.
 func (b *batchingState) String() string {
-	text := "the last batch had " + formatCount(b.lastBatchRecords, "record")
+	text := "the last batch had " + note.FormatCount(b.lastBatchRecords, "record")
 	if b.BatchRecords() > 0 {
 		text += fmt.Sprintf(" (%d wanted)", b.BatchRecords())
 	}

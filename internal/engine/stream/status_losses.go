@@ -2,7 +2,6 @@ package stream
 
 import (
 	"cmp"
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -142,7 +141,7 @@ func (r *lossReporter) recordLateRecords(records int64, now time.Time) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
 	if r.lateRecords.recordLoss(records, "", "", now) {
-		r.addTimedNote(note.StreamLate, now, "records", formatCount(records, "record"))
+		r.addTimedNote(note.StreamLate, now, "records", note.FormatCount(records, "record"))
 	}
 }
 
@@ -151,7 +150,7 @@ func (r *lossReporter) recordNullTimes(records int64, now time.Time) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
 	if r.nullTimeRecords.recordLoss(records, "", "", now) {
-		r.addTimedNote(note.StreamTimeless, now, "records", formatCount(records, "record"))
+		r.addTimedNote(note.StreamTimeless, now, "records", note.FormatCount(records, "record"))
 	}
 }
 
@@ -222,29 +221,22 @@ func (r *lossReporter) takeNotes(now time.Time) (notes []*pb.Note) {
 	defer r.lock.Unlock()
 
 	if n := r.deadLetters.takeDueCount(now); n > 0 {
-		r.addTimedNote(note.StreamDeadLetterSum, now, "records", formatCount(n, "more record"), "detail", r.deadLetters.latestDetail)
+		r.addTimedNote(note.StreamDeadLetterSum, now, "records", note.FormatCount(n, "more record"), "detail", r.deadLetters.latestDetail)
 	}
 	if n := r.lateRecords.takeDueCount(now); n > 0 {
-		r.addTimedNote(note.StreamLate, now, "records", formatCount(n, "more record"))
+		r.addTimedNote(note.StreamLate, now, "records", note.FormatCount(n, "more record"))
 	}
 	if n := r.nullTimeRecords.takeDueCount(now); n > 0 {
-		r.addTimedNote(note.StreamTimeless, now, "records", formatCount(n, "more record"))
+		r.addTimedNote(note.StreamTimeless, now, "records", note.FormatCount(n, "more record"))
 	}
 	if r.unknownFields.takeDueCount(now) > 0 {
 		r.summarizeUnknownFields(r.unknownFields.latestDetail, now)
 	}
 	if n := r.inputWarnings.takeDueCount(now); n > 0 {
-		r.addTimedNote(note.StreamInput, now, "message", formatCount(n, "more message")+" about the input; the last: "+r.inputWarnings.latestDetail)
+		r.addTimedNote(note.StreamInput, now, "message", note.FormatCount(n, "more message")+" about the input; the last: "+r.inputWarnings.latestDetail)
 	}
 
 	notes = r.pendingNotes
 	r.pendingNotes = nil
 	return notes
-}
-
-func formatCount(n int64, unit string) string {
-	if n != 1 {
-		unit += "s"
-	}
-	return fmt.Sprint(n, " ", unit)
 }

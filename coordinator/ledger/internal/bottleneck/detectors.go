@@ -7,6 +7,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
@@ -138,7 +141,7 @@ func detectRetryOverhead(e *stageEvidence) finding {
 	text := fmt.Sprintf("Failures and retries took %s of the time", formatPercent(share))
 	advice := "`millrace logs` shows what happened to the attempts and their workers."
 	if e.MostFrequentErrorCount != 0 {
-		times := placement.FormatCount(int(e.MostFrequentErrorCount), "time", "times")
+		times := english.Plural(int(e.MostFrequentErrorCount), "time", "times")
 		text += fmt.Sprintf("; the most frequent error (%s): %s", times, trimForUseInMessage(e.MostFrequentError))
 		advice = "Fix the error's cause; if a service is overloaded, lower -j or set --rate."
 	}
@@ -245,7 +248,7 @@ func detectUnsplittableFile(e *stageEvidence) finding {
 	}
 	return finding{
 		timeLost: e.timeLostToLongestBatch(),
-		text:     fmt.Sprintf("The file %s (%s) %s, so %s.", e.displayFileName(split), formatBytes(bytes), cause, e.formatIdleSlotShare()),
+		text:     fmt.Sprintf("The file %s (%s) %s, so %s.", e.displayFileName(split), humanize.Bytes(uint64(bytes)), cause, e.formatIdleSlotShare()),
 		advice:   advice,
 	}
 }
@@ -374,7 +377,7 @@ func detectSmallFiles(e *stageEvidence) finding {
 	}
 	return finding{
 		timeLost: e.activeTime / 2,
-		text:     fmt.Sprintf("%d files have only %s each, so much of the time went into opening them.", files, formatBytes(meanBytes)),
+		text:     fmt.Sprintf("%d files have only %s each, so much of the time went into opening them.", files, humanize.Bytes(uint64(meanBytes))),
 		advice:   "Join them into files of 10 MB or more.",
 	}
 }

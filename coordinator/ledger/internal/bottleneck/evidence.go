@@ -97,13 +97,3 @@ func trimForUseInMessage(text string) string {
 }
 
 func formatPercent(share float64) string { return fmt.Sprintf("%.0f%%", 100*share) }
-
-func formatBytes(bytes int64) string {
-	n := float64(bytes) / 1000
-	units := []string{"kB", "MB", "GB", "TB"}
-	for n >= 1000 && len(units) > 1 {
-		n /= 1000
-		units = units[1:]
-	}
-	return fmt.Sprintf("%.1f %s", n, units[0])
-}

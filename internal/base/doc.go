@@ -11,6 +11,7 @@
 //	mtls         verifies certificates, and reads the roles that they grant
 //	netwait      measures the time spent waiting for the network
 //	sameuser     checks that a connection comes from this user
+//	shellword    quotes text for a POSIX shell
 //	sleep        waits for a duration or a condition, unless a context ends first
 //	sqlname      compares the names of columns as DuckDB does
 //	sqltype      decides which of DuckDB's types can hold the values of another

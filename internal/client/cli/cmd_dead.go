@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
@@ -311,7 +312,7 @@ func incompleteExportError(job *pb.Job, n int64, store string) error {
 	}
 	list := "millrace dead list --json " + job.GetId()
 	if store != "" {
-		list += " --store " + shellQuote(store)
+		list += " --store " + shellword.Quote(store)
 	}
 	return fmt.Errorf("%s\n  to see the later step's input: %s", text, list)
 }

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
@@ -47,7 +48,7 @@ func TestGrowingFile_ClusterDoesNotAdviseRetryAfterTruncation(t *testing.T) {
 	longtest.Skip(t)
 	c := newWorkspace(t, map[string]string{"a.log": "a\nb\n"}).startCluster()
 	c.startWorker("w", "--slots", "1", "--sandbox", "off")
-	got := c.runClient("submit", "--wait", "--batch", "1", "--shell", "--command", "cat; : >"+shellQuote(filepath.Join(c.dir, "a.log")), "a.log")
+	got := c.runClient("submit", "--wait", "--batch", "1", "--shell", "--command", "cat; : >"+shellword.Quote(filepath.Join(c.dir, "a.log")), "a.log")
 	if !strings.Contains(got.stderr, "run the job again") || strings.Contains(got.stderr, "retry") || strings.Contains(got.stderr, "eligible") {
 		t.Errorf("%+v", got)
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
 	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/client/view"
@@ -171,7 +172,7 @@ func (r *jobReporter) failureHints(job *pb.Job) []*pb.Note {
 	if retryFailedOnChangedInput(job) {
 		export := "millrace dead export " + job.GetId()
 		if r.options.storeURL != "" {
-			export += " --store " + shellQuote(location.Redacted(r.options.storeURL))
+			export += " --store " + shellword.Quote(location.Redacted(r.options.storeURL))
 		}
 		hints = append(hints, note.ClientHint.New("message", "if you have corrected the file, repeat the job's command; "+
 			"or put the file back under its name as it was, and retry; or save the records with: "+export))
@@ -209,7 +210,7 @@ func (r *jobReporter) localRetryHints() (hints []*pb.Note) {
 	callsGoFunction := func(s *pb.Stage) bool { return s.GetFunction() != "" }
 	if slices.ContainsFunc(jobspec.FlattenedStages(r.spec), callsGoFunction) {
 		for _, hint := range hints {
-			hint.Text = strings.Replace(hint.Text, "millrace", shellQuote(os.Args[0]), 1)
+			hint.Text = strings.Replace(hint.Text, "millrace", shellword.Quote(os.Args[0]), 1)
 		}
 	}
 

@@ -3,7 +3,6 @@ package cli
 import (
 	"context"
 	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -112,6 +111,3 @@ func redirectResultsToStdout(job *commandLineJob, o *runOptions) {
 	o.IsPreview = true
 	job.report.deadLettersPath = "" // don't overwrite the real job's --dead-letters file
 }
-
-// shellQuote quotes a string so that a shell reads it as one word.
-func shellQuote(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/base/login"
 	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -106,7 +107,7 @@ func suggestSecondPoolCommand(rawArgs []string, name, server string) string {
 	words = slices.Concat(words, []string{"--name", name, "--server", server}, rawArgs[end:])
 	for i, word := range words {
 		if word == "" || strings.ContainsAny(word, " \t\n'\"\\$`*?[]{}()<>|&;#~!") {
-			words[i] = shellQuote(word)
+			words[i] = shellword.Quote(word)
 		}
 	}
 	return strings.Join(words, " ")

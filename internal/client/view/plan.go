@@ -10,6 +10,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -324,7 +325,7 @@ func formatCommandLine(c *workpb.CommandStep) string {
 	for i, word := range c.GetArgv() {
 		words[i] = word
 		if split, err := jobspec.SplitCommand(word); err != nil || len(split) != 1 || split[0] != word {
-			words[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+			words[i] = shellword.Quote(word)
 		}
 	}
 	return strings.Join(words, " ")

@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
@@ -38,11 +39,8 @@ func IsStageInputAlias(name string) bool {
 
 // FormatTableOptionFlag returns the --table-option flag that sets an option for a table, quoted for a shell.
 func FormatTableOptionFlag(table, option string) string {
-	return "--table-option " + ShellQuote(table+"."+option)
+	return "--table-option " + shellword.Quote(table+"."+option)
 }
-
-// ShellQuote quotes a string so that a shell reads it as one word.
-func ShellQuote(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }
 
 // checkNamedTables checks the names, paths and options of a job's named tables. The planner checks the files
 // that queries name.

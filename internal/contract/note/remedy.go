@@ -6,6 +6,7 @@ import (
 	"unicode"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
@@ -118,7 +119,7 @@ func FormatFlag(table, name, value string) string {
 	case value == "false":
 		return "--" + name + "=false"
 	case !strings.ContainsFunc(value, isWord) || strings.ContainsFunc(value, needsQuotes):
-		value = jobspec.ShellQuote(value)
+		value = shellword.Quote(value)
 	}
 	return "--" + name + " " + value
 }

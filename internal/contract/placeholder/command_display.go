@@ -1,6 +1,10 @@
 package placeholder
 
-import "strings"
+import (
+	"strings"
+
+	"github.com/millrace/millrace/internal/base/shellword"
+)
 
 // FormatCommandLine returns the command of one invocation as a user would type it in a shell. Like Argv, it fails only
 // if a value is unacceptable.
@@ -69,7 +73,7 @@ func shellQuoteWords(words []string) string {
 	for i, text := range words {
 		quoted[i] = text
 		if text == "" || strings.ContainsFunc(text, needsShellQuoting) {
-			quoted[i] = "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
+			quoted[i] = shellword.Quote(text)
 		}
 	}
 	return strings.Join(quoted, " ")

@@ -18,6 +18,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/client/pool"
 )
 
@@ -91,11 +92,8 @@ var workerScript string
 // jobScript returns the shell commands of a worker's job. Slurm stores these commands, so they contain the token's
 // path instead of the token.
 func (l *Launcher) jobScript(w pool.Worker) string {
-	line := "set --"
-	for _, arg := range append([]string{l.logs.path(w.Name), l.executablePath, "--token=" + string(l.TokenFile)}, w.Args...) {
-		line += " '" + strings.ReplaceAll(arg, "'", `'\''`) + "'"
-	}
-	return line + "\n" + workerScript
+	args := append([]string{l.logs.path(w.Name), l.executablePath, "--token=" + string(l.TokenFile)}, w.Args...)
+	return "set -- " + shellword.Quote(args...) + "\n" + workerScript
 }
 
 // List calls squeue once. It also keeps the workers' logs within their limits.

@@ -20,6 +20,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/millrace/millrace/internal/base/fileperm"
+	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
@@ -170,15 +171,6 @@ var startScript string
 // braces, so that /bin/sh reads all of it before running any command.
 func (b *workerBinary) startupScript(args []string) string {
 	return fmt.Sprintf("{\nset -- %s\nsystem=%s sum=%s size=%d marker=%s error_label=%s\n%s}\n",
-		shellQuote(args...), shellQuote(b.platform), shellQuote(b.checksum), b.sizeBytes,
-		shellQuote(handshakePrefix), shellQuote(protocol.FatalErrorPrefix), startScript)
-}
-
-// shellQuote quotes words for /bin/sh.
-func shellQuote(words ...string) string {
-	quoted := make([]string, len(words))
-	for i, word := range words {
-		quoted[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
-	}
-	return strings.Join(quoted, " ")
+		shellword.Quote(args...), shellword.Quote(b.platform), shellword.Quote(b.checksum), b.sizeBytes,
+		shellword.Quote(handshakePrefix), shellword.Quote(protocol.FatalErrorPrefix), startScript)
 }

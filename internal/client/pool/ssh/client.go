@@ -19,6 +19,8 @@ import (
 	"github.com/hashicorp/yamux"
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
+
+	"github.com/millrace/millrace/internal/base/shellword"
 )
 
 // This file runs one worker on one host, in three steps:
@@ -186,7 +188,7 @@ func (c *client) startWorker(ctx context.Context, p *sshProcess, w workerSpec) e
 	}
 
 	err := c.rootChecker.checkHost(ctx, p.host, func(setup, word string) (string, error) {
-		return roundTrip(strings.NewReader(fmt.Sprintf("{\n%s\nprintf '\\n%%s%%s\\n' %s %s\n}\n", setup, shellQuote(handshakePrefix), word)))
+		return roundTrip(strings.NewReader(fmt.Sprintf("{\n%s\nprintf '\\n%%s%%s\\n' %s %s\n}\n", setup, shellword.Quote(handshakePrefix), word)))
 	})
 	if err != nil {
 		return err

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/millrace/millrace/internal/base/shellword"
 )
 
 // This file detects a host that sees a different folder at a data root than the other hosts do, for example because its
@@ -103,7 +105,7 @@ func (c *dataRootChecker) checkHost(ctx context.Context, host Host, evalOnHost f
 	isProven := true
 	for _, root := range c.dataRoots {
 		expectedFiles, markerPath := root.prepareExpectedFiles()
-		output, err := evalOnHost("", `"$(look `+shellQuote(append([]string{root.path}, expectedFiles...)...)+`)"`)
+		output, err := evalOnHost("", `"$(look `+shellword.Quote(append([]string{root.path}, expectedFiles...)...)+`)"`)
 		if markerPath != "" {
 			os.Remove(markerPath)
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
@@ -192,7 +193,7 @@ func (d templateData) Command() string {
 func (f Filter) commandLineFlags() (line string) {
 	for _, flag := range [][2]string{{"state", f.State}, {"search", f.Search}} {
 		if flag[1] != "" {
-			line += " --" + flag[0] + " '" + strings.ReplaceAll(view.Sanitize(flag[1]), "'", `'\''`) + "'"
+			line += " --" + flag[0] + " " + shellword.Quote(view.Sanitize(flag[1]))
 		}
 	}
 	return line

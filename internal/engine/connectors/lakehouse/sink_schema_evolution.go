@@ -9,6 +9,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -301,7 +302,7 @@ func (t *TableSink) formatWideningAdvice(column lake.Field, resultField arrow.Fi
 
 	query := fmt.Sprintf("SELECT * REPLACE (CAST(%s AS %s) AS %[1]s) FROM input", jobspec.QuoteIdentifierIfNeeded(column.Name), wanted)
 	return fmt.Sprintf("to change the table's type and %s, run this before the job: millrace run %s %s -o %[3]s --overwrite",
-		effect, jobspec.ShellQuote(query), jobspec.ShellQuote(t.folderOrURL))
+		effect, shellword.Quote(query), shellword.Quote(t.folderOrURL))
 }
 
 // widenField returns a table's field with a type that holds both its own values and those of the result's field. For

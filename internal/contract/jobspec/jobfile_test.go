@@ -188,3 +188,12 @@ func TestCheck_BoundsWorkOnHugeSpecs(t *testing.T) {
 		t.Errorf("got %d faults, want %d", n, maxCheckErrors)
 	}
 }
+
+func TestDidYouMean_CountsEditsInCharacters(t *testing.T) {
+	known := []string{"files", "größe", "注文番号"}
+	for given, want := range map[string]string{"flies": "files", "große": "größe", "注番文号": "注文番号", "商品名前": "", "fxxes": ""} {
+		if got := DidYouMean(given, known, ""); (got == "") != (want == "") || !strings.Contains(got, want) {
+			t.Errorf("the hint for %s is %q, want one that names %q", given, got, want)
+		}
+	}
+}

@@ -3,7 +3,9 @@ package jobspec
 import (
 	"slices"
 	"strings"
+	"unicode/utf8"
 
+	"github.com/hbollon/go-edlib"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/millrace/millrace/internal/contract/formats"
@@ -86,13 +88,13 @@ func DidYouMean(given string, known []string, fallback string) string {
 	// Allow one edit for every three characters, and at least one. A match must be closer than bestDistance.
 	typed := stripCaseAndSeparators(given)
 	best := ""
-	bestDistance := max(1, len(strings.TrimLeft(given, "-"))/3) + 1
+	bestDistance := max(1, utf8.RuneCountInString(strings.TrimLeft(given, "-"))/3) + 1
 	for _, name := range known {
 		if len(name) > 2*maxQuotedBytes { // skip it: such a long name can't be similar, and is expensive to compare
 			continue
 		}
 		candidate := stripCaseAndSeparators(name)
-		if d := editDistance(typed, candidate); d < bestDistance && !isUnlikelyTypo(typed, candidate) {
+		if d := edlib.OSADamerauLevenshteinDistance(typed, candidate); d < bestDistance && !isUnlikelyTypo(typed, candidate) {
 			best = name
 			bestDistance = d
 		}
@@ -116,36 +118,4 @@ func isUnlikelyTypo(typed, known string) bool {
 // max_record_bytes.
 func stripCaseAndSeparators(name string) string {
 	return strings.NewReplacer("_", "", "-", "", " ", "").Replace(strings.ToLower(name))
-}
-
-// editDistance counts the insertions, deletions, substitutions and adjacent swaps that turn a into b. This is the
-// optimal string alignment distance. It keeps three rows of the usual matrix, whose cell (i, j) is the distance between
-// a[:i] and b[:j].
-func editDistance(a, b string) int {
-	twoRowsAgo := make([]int, len(b)+1)
-	previous := make([]int, len(b)+1)
-	current := make([]int, len(b)+1)
-	for j := range previous {
-		previous[j] = j
-	}
-
-	for i := range len(a) {
-		current[0] = i + 1
-		for j := range len(b) {
-			cost := 1
-			if a[i] == b[j] {
-				cost = 0
-			}
-			current[j+1] = min(previous[j+1]+1, current[j]+1, previous[j]+cost)
-			if isSwap := i > 0 && j > 0 && a[i] == b[j-1] && a[i-1] == b[j]; isSwap {
-				current[j+1] = min(current[j+1], twoRowsAgo[j-1]+1)
-			}
-		}
-
-		spare := twoRowsAgo
-		twoRowsAgo = previous
-		previous = current
-		current = spare
-	}
-	return previous[len(b)]
 }

@@ -1,12 +1,13 @@
 package agent
 
 import (
-	"bytes"
 	"os"
 	"strconv"
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/prometheus/procfs"
 )
 
 // resourceUsage is the latest measurement of the worker's process and its descendants, which heartbeats report.
@@ -41,7 +42,7 @@ func (a *Agent) startUsageMeasurement() {
 
 	usage.isMeasuring = true
 	a.goroutines.Go(func() {
-		cpu, memory := processTreeUsage("/proc", strconv.Itoa(os.Getpid()))
+		cpu, memory := processTreeUsage("/proc", os.Getpid())
 		// Use a fallback on systems that have no /proc.
 		if memory == 0 {
 			cpu = rusageCPUTime(syscall.RUSAGE_SELF) + rusageCPUTime(syscall.RUSAGE_CHILDREN)
@@ -70,41 +71,32 @@ func rusageCPUTime(who int) time.Duration {
 	return time.Duration(r.Utime.Nano() + r.Stime.Nano())
 }
 
-// Fields of /proc/PID/stat, numbered as in proc(5). procStatFirstCPUField is the first of four CPU times: the user and
-// system time of the process, and the same for its ended children.
-const (
-	procStatStateField    = 3
-	procStatFirstCPUField = 14
-	procStatCPUFieldCount = 4
-	procStatRSSPagesField = 24
-	procStatClockTick     = 10 * time.Millisecond
-)
+// procStatClockTick is the unit of the CPU times in /proc/PID/stat.
+const procStatClockTick = 10 * time.Millisecond
 
 // processTreeUsage returns the CPU time and the resident bytes of a process and its descendants. It ignores errors,
 // because processes may end at any time.
-func processTreeUsage(proc, pid string) (cpu time.Duration, memory int64) {
-	folder := proc + "/" + pid
-	stat, _ := os.ReadFile(folder + "/stat")
-	// Skip the command's name, which may contain spaces. The first field after it is the state.
-	fields := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
-	if len(fields) <= procStatRSSPagesField-procStatStateField {
+func processTreeUsage(proc string, pid int) (cpu time.Duration, memory int64) {
+	fs, err := procfs.NewFS(proc)
+	if err != nil {
 		return 0, 0
 	}
-	field := func(number int) int64 {
-		n, _ := strconv.ParseInt(string(fields[number-procStatStateField]), 10, 64)
-		return n
+	process, err := fs.Proc(pid)
+	if err != nil {
+		return 0, 0
 	}
+	stat, _ := process.Stat()
+	// CUTime and CSTime are the times of the children that have ended.
+	cpu = time.Duration(int(stat.UTime+stat.STime)+stat.CUTime+stat.CSTime) * procStatClockTick
+	memory = int64(stat.ResidentMemory())
 
-	for i := range procStatCPUFieldCount {
-		cpu += time.Duration(field(procStatFirstCPUField+i)) * procStatClockTick
-	}
-	memory = field(procStatRSSPagesField) * int64(os.Getpagesize())
-
+	folder := proc + "/" + strconv.Itoa(pid)
 	threads, _ := os.ReadDir(folder + "/task")
 	for _, thread := range threads {
 		children, _ := os.ReadFile(folder + "/task/" + thread.Name() + "/children")
 		for child := range strings.FieldsSeq(string(children)) {
-			childCPU, childMemory := processTreeUsage(proc, child)
+			childPID, _ := strconv.Atoi(child)
+			childCPU, childMemory := processTreeUsage(proc, childPID)
 			cpu += childCPU
 			memory += childMemory
 		}

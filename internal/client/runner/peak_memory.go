@@ -1,11 +1,10 @@
 package runner
 
 import (
-	"os"
+	"cmp"
 	"runtime"
-	"strconv"
-	"strings"
 
+	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
 )
 
@@ -19,28 +18,12 @@ func peakMemoryBytes() (own, child int64) {
 		child = 0
 	}
 
-	if peak := readProcStatusPeakBytes("/proc/self/status"); peak > 0 {
-		own = peak
+	// Prefer /proc where it exists, because its figure doesn't include the peak of the parent process.
+	if self, err := procfs.Self(); err == nil {
+		status, _ := self.NewStatus()
+		own = cmp.Or(int64(status.VmHWM), own)
 	}
 	return own, child
-}
-
-// readProcStatusPeakBytes returns the peak memory, in bytes, that a Linux /proc/PID/status file reports. It returns
-// 0 if the file is unreadable. Unlike getrusage, this file doesn't include the peak of the parent
-// process.
-func readProcStatusPeakBytes(path string) int64 {
-	data, err := os.ReadFile(path)
-	if err != nil {
-		return 0
-	}
-
-	for line := range strings.Lines(string(data)) {
-		if fields := strings.Fields(line); len(fields) == 3 && fields[0] == "VmHWM:" {
-			kilobytes, _ := strconv.ParseInt(fields[1], 10, 64)
-			return kilobytes << 10
-		}
-	}
-	return 0
 }
 
 // maxResidentBytes returns the peak resident memory that getrusage reports, in bytes. Pass RUSAGE_SELF to

@@ -1,20 +1,20 @@
 package runner
 
 import (
-	"os"
-	"path/filepath"
+	"bytes"
+	"runtime"
 	"testing"
+
+	"golang.org/x/sys/unix"
 )
 
-func TestReadProcStatusPeakBytes(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "status")
-	if err := os.WriteFile(path, []byte("Name:\tx\nVmPeak:\t  900 kB\nVmHWM:\t   120 kB\nVmRSS:\t  80 kB\n"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if got := readProcStatusPeakBytes(path); got != 120<<10 {
-		t.Errorf("%d bytes", got)
-	}
-	if got := readProcStatusPeakBytes(path + "-none"); got != 0 {
-		t.Errorf("%d bytes for a missing file", got)
+func TestPeakMemory_IsInBytes(t *testing.T) {
+	touched := bytes.Repeat([]byte{1}, 32<<20)
+	own, _ := peakMemoryBytes()
+	runtime.KeepAlive(touched)
+
+	// The kernel's two figures are sampled separately, so they are not exactly equal.
+	if upperBound := 2 * maxResidentBytes(unix.RUSAGE_SELF); own < int64(len(touched)) || own > upperBound {
+		t.Errorf("the peak is %d bytes, want %d to %d", own, len(touched), upperBound)
 	}
 }

@@ -1,7 +1,6 @@
 package supervisor
 
 import (
-	"bytes"
 	"os"
 	"slices"
 	"strconv"
@@ -9,6 +8,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
 )
 
@@ -42,14 +42,12 @@ func setUpChild(name string) {
 
 // processMemoryBytes returns the memory of a process in bytes, including swap but not mapped files; 0 if it is unknown.
 func processMemoryBytes(pid int) int64 {
-	text, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/status")
-	kibibytes := func(field string) int64 {
-		_, rest, _ := strings.Cut(string(text), "\n"+field+":")
-		digits, _, _ := strings.Cut(strings.TrimSpace(rest), " ")
-		n, _ := strconv.ParseInt(digits, 10, 64)
-		return n
+	process, err := procfs.NewProc(pid)
+	if err != nil {
+		return 0
 	}
-	return (kibibytes("VmRSS") - kibibytes("RssFile") + kibibytes("VmSwap")) << 10
+	status, _ := process.NewStatus()
+	return int64(status.VmRSS - status.RssFile + status.VmSwap)
 }
 
 // wait4Target returns the PID argument for wait4. It selects any child process, because orphans must be reaped too.
@@ -86,19 +84,10 @@ func adoptOrphans() (kill func()) {
 
 // listChildPIDs lists the children of this process.
 func listChildPIDs() (pids []int) {
-	entries, _ := os.ReadDir("/proc")
-	self := strconv.Itoa(os.Getpid())
-	for _, entry := range entries {
-		pid, err := strconv.Atoi(entry.Name())
-		if err != nil {
-			continue
-		}
-		stat, _ := os.ReadFile("/proc/" + entry.Name() + "/stat")
-
-		// After the process name, the first field is the state and the second is the parent's PID.
-		afterName := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
-		if len(afterName) > 1 && string(afterName[1]) == self {
-			pids = append(pids, pid)
+	processes, _ := procfs.AllProcs()
+	for _, process := range processes {
+		if stat, _ := process.Stat(); stat.PPID == os.Getpid() {
+			pids = append(pids, process.PID)
 		}
 	}
 	return pids

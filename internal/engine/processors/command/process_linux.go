@@ -146,12 +146,10 @@ func filterPIDsByMarker(pids []int, markerPrefix string) (found []int, unsure bo
 
 // Fields of /proc/PID/stat, numbered as in proc(5).
 const (
-	statFieldState     = 3
-	statFieldParentPID = 4
-	statFieldGroupID   = 5
-	statFieldFlags     = 9
-	statFieldEnvStart  = 50
-	statFieldEnvEnd    = 51
+	statFieldState    = 3
+	statFieldFlags    = 9
+	statFieldEnvStart = 50
+	statFieldEnvEnd   = 51
 )
 
 // kernelThreadFlag is the flag PF_KTHREAD.

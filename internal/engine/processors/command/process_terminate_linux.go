@@ -1,7 +1,6 @@
 package command
 
 import (
-	"bytes"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -9,6 +8,8 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
+
+	"github.com/prometheus/procfs"
 )
 
 // This file lists and terminates a program's descendants, using /proc. No single method finds them all, so it combines
@@ -51,7 +52,7 @@ func (p *process) sandboxOrphanPIDs() []int {
 	if init == 0 {
 		return nil
 	}
-	hasOtherParent := func(pid int) bool { return readProcStatField(pid, statFieldParentPID) != init }
+	hasOtherParent := func(pid int) bool { return runningProcessStat(pid).PPID != init }
 	return slices.DeleteFunc(listPIDsAfter(p.pid, newestPID()), hasOtherParent)
 }
 
@@ -101,17 +102,17 @@ func lastProcessName(pids []int) string {
 }
 
 // processGroupID returns the process group ID of a process, or 0 if the process has ended.
-func processGroupID(pid int) int { return readProcStatField(pid, statFieldGroupID) }
+func processGroupID(pid int) int { return runningProcessStat(pid).PGRP }
 
-// readProcStatField returns a field of /proc/PID/stat, or 0 if the process has ended.
-func readProcStatField(pid, field int) int {
-	text, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/stat")
-
-	// The first field after the parenthesized name is the state, in which Z, X and x mean that the process has ended.
-	fields := bytes.Fields(text[bytes.LastIndexByte(text, ')')+1:])
-	if len(fields) <= field-statFieldState || bytes.ContainsAny(fields[0], "ZXx") {
-		return 0
+// runningProcessStat returns the contents of /proc/PID/stat, or the zero value if the process has ended.
+func runningProcessStat(pid int) procfs.ProcStat {
+	process, err := procfs.NewProc(pid)
+	if err != nil {
+		return procfs.ProcStat{}
 	}
-	value, _ := strconv.Atoi(string(fields[field-statFieldState]))
-	return value
+	stat, _ := process.Stat()
+	if strings.ContainsAny(stat.State, "ZXx") { // a zombie, or dead
+		return procfs.ProcStat{}
+	}
+	return stat
 }

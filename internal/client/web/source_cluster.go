@@ -4,10 +4,10 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"slices"
 	"sync"
 	"time"
 
+	"github.com/hashicorp/golang-lru/simplelru"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
@@ -41,13 +41,14 @@ type ClusterSource struct {
 	addAdvice func(error) error
 
 	mu         sync.Mutex
-	cachedJobs []*cachedJobContent // the most recently used is last
+	cachedJobs *simplelru.LRU // from a job's ID to its *cachedJobContent
 }
 
 // NewClusterSource returns the DataSource for a client. The function addAdvice adds advice to the error of a call,
 // and may be nil.
 func NewClusterSource(client *api.Client, addAdvice func(error) error) *ClusterSource {
-	return &ClusterSource{client: client.AllowStale(), addAdvice: addAdvice}
+	cachedJobs, _ := simplelru.NewLRU(maxCachedJobs, nil) // it fails only for a size below 1
+	return &ClusterSource{client: client.AllowStale(), addAdvice: addAdvice, cachedJobs: cachedJobs}
 }
 
 func (c *ClusterSource) withAdvice(err error) error {
@@ -99,14 +100,12 @@ func (c *ClusterSource) ensureCacheEntry(job *pb.Job) *cachedJobContent {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	entry := &cachedJobContent{job: job, createdAt: time.Now()}
-	if i := slices.IndexFunc(c.cachedJobs, func(entry *cachedJobContent) bool { return entry.job.GetId() == job.GetId() }); i >= 0 {
-		if proto.Equal(c.cachedJobs[i].job.GetEnded(), job.GetEnded()) {
-			entry = c.cachedJobs[i]
-		}
-		c.cachedJobs = slices.Delete(c.cachedJobs, i, i+1)
+	cached, _ := c.cachedJobs.Get(job.GetId())
+	entry, ok := cached.(*cachedJobContent)
+	if !ok || !proto.Equal(entry.job.GetEnded(), job.GetEnded()) {
+		entry = &cachedJobContent{job: job, createdAt: time.Now()}
+		c.cachedJobs.Add(job.GetId(), entry)
 	}
-	c.cachedJobs = append(c.cachedJobs[max(len(c.cachedJobs)+1-maxCachedJobs, 0):], entry)
 	return entry
 }
 

@@ -2,14 +2,15 @@ package remoteparquet
 
 import (
 	"bytes"
-	"container/list"
 	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"sync"
 
+	"github.com/hashicorp/golang-lru/simplelru"
 	"golang.org/x/sync/semaphore"
 
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -220,25 +221,24 @@ func (f *Footer) estimateMemoryBytes() int {
 	return 1<<10 + cap(f.fileTail) + 8*cap(f.sectionOffsets) + 64*(cap(f.leafColumns)+cap(f.rowGroups))
 }
 
-// footerCache is an LRU cache of footers.
+// footerCache is an LRU cache of footers that is limited by their total size.
 type footerCache struct {
-	lock             sync.Mutex
-	lruList          list.List // of *Footer; the latest is in front
-	elementsByObject map[objectVersion]*list.Element
-	totalBytes       int
+	lock       sync.Mutex
+	footers    *simplelru.LRU // from objectVersion to *Footer
+	totalBytes int
 }
 
-var cachedFooters = footerCache{elementsByObject: map[objectVersion]*list.Element{}}
+var cachedFooters = func() *footerCache {
+	footers, _ := simplelru.NewLRU(math.MaxInt, nil) // it fails only for a size below 1
+	return &footerCache{footers: footers}
+}()
 
 func (c *footerCache) get(object objectVersion) *Footer {
 	c.lock.Lock()
 	defer c.lock.Unlock()
-	element := c.elementsByObject[object]
-	if element == nil {
-		return nil
-	}
-	c.lruList.MoveToFront(element)
-	return element.Value.(*Footer)
+	cached, _ := c.footers.Get(object)
+	footer, _ := cached.(*Footer)
+	return footer
 }
 
 // put caches a footer, unless its object has no version by which a change could be detected. It evicts before it
@@ -246,15 +246,14 @@ func (c *footerCache) get(object objectVersion) *Footer {
 func (c *footerCache) put(f *Footer) {
 	c.lock.Lock()
 	defer c.lock.Unlock()
-	if f.object.version == "" || c.elementsByObject[f.object] != nil {
+	if f.object.version == "" || c.footers.Contains(f.object) {
 		return
 	}
 
 	for c.totalBytes > maxFooterCacheBytes {
-		oldest := c.lruList.Remove(c.lruList.Back()).(*Footer)
-		c.totalBytes -= oldest.estimateMemoryBytes()
-		delete(c.elementsByObject, oldest.object)
+		_, oldest, _ := c.footers.RemoveOldest()
+		c.totalBytes -= oldest.(*Footer).estimateMemoryBytes()
 	}
-	c.elementsByObject[f.object] = c.lruList.PushFront(f)
+	c.footers.Add(f.object, f)
 	c.totalBytes += f.estimateMemoryBytes()
 }

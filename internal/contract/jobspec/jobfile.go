@@ -143,7 +143,7 @@ func (d *jobFileDecoder) nearestPosition(path string) filePosition {
 }
 
 // parseYAML returns the file's syntax tree, or records a fault and returns nil.
-func (d *jobFileDecoder) parseYAML(data []byte) (root ast.Node) {
+func (d *jobFileDecoder) parseYAML(data []byte) ast.Node {
 	start := filePosition{1, 1}
 	data = bytes.TrimPrefix(data, []byte("\xef\xbb\xbf")) // the UTF-8 byte order mark
 	switch {
@@ -158,27 +158,23 @@ func (d *jobFileDecoder) parseYAML(data []byte) (root ast.Node) {
 		return nil
 	}
 
-	defer func() {
-		if r := recover(); r != nil { // the YAML parser has bugs that make it panic on unusual files
-			d.addError(start, "", "can't be read as YAML", "simplify it")
-			root = nil
-		}
-	}()
-	file, err := parser.ParseBytes(data, 0, parser.AllowDuplicateMapKey())
-	if err != nil {
-		d.addSyntaxError(err)
+	documents, fault := ParseYAMLDocuments(data)
+	switch {
+	case fault != nil:
+		d.addError(filePosition{fault.Line, fault.Column}, "", fault.Problem, fault.Meant)
 		return nil
-	}
-	root = d.requireSingleDocument(file)
-	if root == nil {
+	case len(documents) == 0:
+		d.addError(start, "", "is empty", "a job has at least a source and stages")
 		return nil
+	case len(documents) > 1:
+		d.addError(nodePosition(documents[1]), "", "has a second document", "one job for each file")
 	}
 
-	for _, node := range ast.Filter(ast.AnchorType, root) {
+	for _, node := range ast.Filter(ast.AnchorType, documents[0]) {
 		anchor := node.(*ast.AnchorNode)
 		d.anchorsByName[anchor.Name.GetToken().Value] = anchor.Value
 	}
-	return root
+	return documents[0]
 }
 
 // maxYAMLDepth limits the depth of brackets. A job needs five levels.
@@ -227,36 +223,37 @@ func firstInvalidByte(data []byte) filePosition {
 	return at
 }
 
-func (d *jobFileDecoder) addSyntaxError(err error) {
-	at := filePosition{1, 1}
-	problem := err.Error()
-	if e, ok := err.(yaml.Error); ok {
-		problem = e.GetMessage()
-		if token := e.GetToken(); token != nil && token.Position != nil {
-			at = filePosition{token.Position.Line, token.Position.Column}
+// ParseYAMLDocuments returns the syntax trees of a YAML file's documents, except the empty ones. It leaves duplicate
+// keys for the caller to report. A fault has a position, but no file name or path.
+func ParseYAMLDocuments(data []byte) (documents []ast.Node, fault *Fault) {
+	syntaxError := &Fault{Line: 1, Column: 1, Problem: "can't be read as YAML", Meant: "simplify it"}
+	defer func() {
+		if recover() != nil { // the YAML parser has bugs that make it panic on unusual files
+			fault = syntaxError
 		}
-	}
-	d.addError(at, "", "can't be read as YAML", problem)
-}
+	}()
 
-// requireSingleDocument returns the file's only document.
-func (d *jobFileDecoder) requireSingleDocument(file *ast.File) ast.Node {
-	var root ast.Node
+	file, err := parser.ParseBytes(data, 0, parser.AllowDuplicateMapKey())
+	if err != nil {
+		syntaxError.Meant = err.Error()
+		if e, ok := err.(yaml.Error); ok {
+			syntaxError.Meant = e.GetMessage()
+			if token := e.GetToken(); token != nil && token.Position != nil {
+				syntaxError.Line = token.Position.Line
+				syntaxError.Column = token.Position.Column
+			}
+		}
+		return nil, syntaxError
+	}
+
 	for _, doc := range file.Docs {
-		switch body := doc.Body.(type) {
+		switch doc.Body.(type) {
 		case nil, *ast.DirectiveNode, *ast.CommentGroupNode:
 		default:
-			if root != nil {
-				d.addError(nodePosition(body), "", "has a second document", "one job for each file")
-				return root
-			}
-			root = body
+			documents = append(documents, doc.Body)
 		}
 	}
-	if root == nil {
-		d.addError(filePosition{1, 1}, "", "is empty", "a job has at least a source and stages")
-	}
-	return root
+	return documents, nil
 }
 
 // nodePosition returns where a node starts. A block mapping starts at its first key, although

@@ -11,18 +11,18 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/goccy/go-yaml"
 	"github.com/goccy/go-yaml/ast"
-	"github.com/goccy/go-yaml/parser"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// A config file is read in two passes. The first parses the YAML into entries that hold their values as text, and the
-// second validates each entry by assigning it to the matching flag, so that a value has the same syntax as on the
-// command line. Neither pass stops at an error, so the user sees all problems at once.
+// A config file is validated by assigning each value to the matching flag, so that a value has the same syntax as on
+// the command line. Reading doesn't stop at an error, so the user sees all problems at once.
+//
+// The values come from the syntax tree, because yaml.Unmarshal would turn a label such as 007 or 1.10 into 7 or 1.1,
+// and would lose the line numbers that errors and `millrace config` show.
 
 // MaxConfigFileBytes is the size limit of a config file.
 const MaxConfigFileBytes = 1 << 20
@@ -36,14 +36,15 @@ type ConfigFile struct {
 	// entriesBySection is indexed by section, and then by key. A section is a command's name. The top level is
 	// the section "".
 	entriesBySection map[string]map[string]*configEntry
+	flagsBySection   map[string]map[string]*pflag.Flag // indexed in the same way; used only while the file is read
 	validationErrors jobspec.Faults
 }
 
-// configEntry is one setting in the config file, with its position.
+// configEntry is one setting in the config file.
 type configEntry struct {
-	rawValues    []string // the value as text; a YAML list or mapping has one text per entry
-	isList       bool
-	line, column int
+	rawValues []string // the value as text; a YAML list or mapping has one text per entry
+	isList    bool
+	line      int
 }
 
 // ReadConfigFile reads a config file, and checks it against the settings of the given commands. The error lists
@@ -55,17 +56,24 @@ func ReadConfigFile(path string, cmds []*cobra.Command) (*ConfigFile, error) {
 		return nil, fmt.Errorf("config file: %w", err)
 	}
 
-	f := &ConfigFile{Path: path, entriesBySection: map[string]map[string]*configEntry{}}
-	f.parse(data, sectionNames(cmds))
-	f.validateEntries(cmds)
-	if len(f.validationErrors) == 0 {
-		return f, nil
+	const byteOrderMark = "\xef\xbb\xbf"
+	documents, fault := jobspec.ParseYAMLDocuments(bytes.TrimPrefix(data, []byte(byteOrderMark)))
+	if fault != nil {
+		fault.File = path
+		fault.Path = "the file"
+		return nil, jobspec.Faults{*fault}
 	}
 
-	slices.SortStableFunc(f.validationErrors, func(a, b jobspec.Fault) int {
-		return cmp.Or(cmp.Compare(a.Line, b.Line), cmp.Compare(a.Column, b.Column))
-	})
-	return nil, f.validationErrors
+	f := &ConfigFile{Path: path, entriesBySection: map[string]map[string]*configEntry{}, flagsBySection: settingFlags(cmds)}
+	for _, document := range documents {
+		if document.Type() != ast.NullType {
+			f.readSection("", document)
+		}
+	}
+	if len(f.validationErrors) > 0 {
+		return nil, f.validationErrors
+	}
+	return f, nil
 }
 
 func readFileWithLimit(path string, limit int64) ([]byte, error) {
@@ -85,16 +93,18 @@ func readFileWithLimit(path string, limit int64) ([]byte, error) {
 	return data, nil
 }
 
-// sectionNames returns the names of the commands that have settings. Each of these commands may have a
-// section in the config file.
-func sectionNames(cmds []*cobra.Command) []string {
-	var names []string
+// settingFlags returns the flags of settings by section and name. Each command that has settings may have a section.
+func settingFlags(cmds []*cobra.Command) map[string]map[string]*pflag.Flag {
+	sections := map[string]map[string]*pflag.Flag{"": {}}
 	for _, cmd := range cmds {
-		if len(ForCommand(cmd)) > 0 {
-			names = append(names, cmd.Name())
+		flags := map[string]*pflag.Flag{}
+		for _, flag := range ForCommand(cmd) {
+			flags[flag.Name] = flag
+			sections[cmd.Name()] = flags
 		}
+		maps.Copy(sections[""], flags)
 	}
-	return names
+	return sections
 }
 
 // findEntry looks up a setting by name, first in the given section and then at the top level of the config
@@ -128,116 +138,88 @@ func (e *configEntry) applyTo(flag *pflag.Flag) error {
 	return nil
 }
 
-// validateEntries validates each setting in the config file. To do so, it assigns the value to the matching flag
-// in cmds. Problems are recorded in f.validationErrors.
-func (f *ConfigFile) validateEntries(cmds []*cobra.Command) {
-	flagsBySection := map[string]map[string]*pflag.Flag{"": {}}
-	for _, cmd := range cmds {
-		flagsBySection[cmd.Name()] = map[string]*pflag.Flag{}
-		for _, flag := range ForCommand(cmd) {
-			flagsBySection[cmd.Name()][flag.Name] = flag
-			flagsBySection[""][flag.Name] = flag
-		}
-	}
-
-	for section, fields := range f.entriesBySection {
-		for name, found := range fields {
-			f.validateEntry(section, name, found, flagsBySection)
-		}
-	}
-}
-
-func (f *ConfigFile) validateEntry(section, name string, entry *configEntry, flagsBySection map[string]map[string]*pflag.Flag) {
-	path := strings.TrimPrefix(section+"."+name, ".")
-	flag := flagsBySection[section][name]
-	switch {
-	case flag == nil && section != "" && flagsBySection[""][name] != nil:
-		f.recordError(entry, path, "is not a setting of "+section, "it belongs to another command; see millrace config")
-	case flag == nil:
-		f.recordError(entry, path, "is not a setting", jobspec.DidYouMean(name, slices.Sorted(maps.Keys(flagsBySection[section])), "millrace config lists all settings"))
-	default:
-		if err := entry.applyTo(flag); err != nil {
-			f.recordError(entry, path, "can't be used", err.Error())
-		}
-	}
-}
-
-// recordError records a problem with an entry. The argument meant says what was expected instead.
-func (f *ConfigFile) recordError(at *configEntry, path, problem, meant string) {
+// recordError records a problem at a node. The argument meant says what was expected instead.
+func (f *ConfigFile) recordError(node ast.Node, path, problem, meant string) {
+	at := node.GetToken().Position
 	f.validationErrors = append(f.validationErrors, jobspec.Fault{
-		File: f.Path, Line: at.line, Column: at.column, Path: path, Problem: problem, Meant: meant,
+		File: f.Path, Line: at.Line, Column: at.Column, Path: path, Problem: problem, Meant: meant,
 	})
 }
 
-// parse reads the file's settings from YAML data. The parameter sections holds the command names that
-// may start a section. An empty file is valid.
-func (f *ConfigFile) parse(data []byte, sections []string) {
-	defer func() {
-		if recover() != nil { // the YAML library panics on some malformed input
-			f.recordError(&configEntry{line: 1, column: 1}, "the file", "can't be read as YAML", "simplify it")
-		}
-	}()
-
-	const byteOrderMark = "\xef\xbb\xbf"
-	file, err := parser.ParseBytes(bytes.TrimPrefix(data, []byte(byteOrderMark)), 0, parser.AllowDuplicateMapKey())
-	if err != nil {
-		f.recordSyntaxError(err)
-		return
-	}
-
-	for _, doc := range file.Docs {
-		switch doc.Body.(type) {
-		case nil, *ast.CommentGroupNode, *ast.NullNode:
-		default:
-			f.parseSection("", doc.Body, sections)
-		}
-	}
-}
-
-func (f *ConfigFile) recordSyntaxError(err error) {
-	at := &configEntry{line: 1, column: 1}
-	problem := err.Error()
-	if e, ok := err.(yaml.Error); ok {
-		problem = e.GetMessage()
-		if token := e.GetToken(); token != nil && token.Position != nil {
-			at.line = token.Position.Line
-			at.column = token.Position.Column
-		}
-	}
-	f.recordError(at, "the file", "can't be read as YAML", problem)
-}
-
-// parseSection reads the fields of one section. An empty section name means the file's top level.
-func (f *ConfigFile) parseSection(section string, node ast.Node, sections []string) {
-	fields, ok := mappingEntries(node)
+// readSection reads the fields of one section. An empty section name means the file's top level.
+func (f *ConfigFile) readSection(section string, node ast.Node) {
+	mapping, ok := node.(*ast.MappingNode)
 	if !ok {
-		f.recordError(newEntryAt(node), cmp.Or(section, "the file"), "has no fields", "expected names with values, such as slots: 4")
+		f.recordError(node, cmp.Or(section, "the file"), "has no fields", "expected names with values, such as slots: 4")
 		return
 	}
 
 	if f.entriesBySection[section] == nil {
 		f.entriesBySection[section] = map[string]*configEntry{}
 	}
-	for _, pair := range fields {
-		name := keyName(pair.Key)
-		if section == "" && slices.Contains(sections, name) {
-			f.parseSection(name, pair.Value, nil)
-			continue
+	for _, pair := range mapping.Values {
+		name := pair.Key.GetToken().Value
+		if section == "" && name != "" && f.flagsBySection[name] != nil {
+			f.readSection(name, pair.Value)
+		} else if problem, meant := f.readEntry(section, name, pair); problem != "" {
+			f.recordError(pair.Key, strings.TrimPrefix(section+"."+name, "."), problem, meant)
 		}
-		f.parseEntry(section, name, pair)
 	}
 }
 
-func (f *ConfigFile) parseEntry(section, name string, pair *ast.MappingValueNode) {
-	entry := newEntryAt(pair.Key)
-	path := strings.TrimPrefix(section+"."+name, ".")
+// readEntry stores a setting, and validates it by assigning it to its flag. The results are empty if it is valid.
+func (f *ConfigFile) readEntry(section, name string, pair *ast.MappingValueNode) (problem, meant string) {
 	if before := f.entriesBySection[section][name]; before != nil {
-		f.recordError(entry, path, "appears twice", fmt.Sprintf("it is already set in line %d", before.line))
-		return
+		return "appears twice", fmt.Sprintf("it is already set in line %d", before.line)
 	}
+	entry := &configEntry{line: pair.Key.GetToken().Position.Line}
 	if !entry.parseValue(pair.Value) {
-		f.recordError(entry, path, "has an invalid value", "expected text, a number, or a list or map of them")
-		return
+		return "has an invalid value", "expected text, a number, or a list or map of them"
 	}
 	f.entriesBySection[section][name] = entry
+
+	flags := f.flagsBySection[section]
+	switch {
+	case flags[name] == nil && f.flagsBySection[""][name] != nil:
+		return "is not a setting of " + section, "it belongs to another command; see millrace config"
+	case flags[name] == nil:
+		return "is not a setting", jobspec.DidYouMean(name, slices.Sorted(maps.Keys(flags)), "millrace config lists all settings")
+	}
+	if err := entry.applyTo(flags[name]); err != nil {
+		return "can't be used", err.Error()
+	}
+	return "", ""
+}
+
+// parseValue stores a YAML value in e.rawValues. A scalar becomes one text. A list becomes one text per item. A
+// mapping becomes one NAME=VALUE text per entry. The method returns false for any other value, such as a
+// nested list.
+func (e *configEntry) parseValue(node ast.Node) bool {
+	isValid := true
+	textOf := func(scalar ast.Node) string {
+		switch n := scalar.(type) {
+		case *ast.LiteralNode:
+			return n.Value.Value
+		case *ast.StringNode, *ast.IntegerNode, *ast.FloatNode, *ast.BoolNode:
+			return n.GetToken().Value
+		}
+		isValid = false
+		return ""
+	}
+
+	switch n := node.(type) {
+	case *ast.MappingNode:
+		e.isList = true
+		for _, pair := range n.Values {
+			e.rawValues = append(e.rawValues, joinList([]string{pair.Key.GetToken().Value + "=" + textOf(pair.Value)}))
+		}
+	case *ast.SequenceNode:
+		e.isList = true
+		for _, item := range n.Values {
+			e.rawValues = append(e.rawValues, joinList([]string{textOf(item)}))
+		}
+	default:
+		e.rawValues = []string{textOf(node)}
+	}
+	return isValid
 }

@@ -162,6 +162,20 @@ worker:
 	}
 }
 
+func TestReadConfigFile_KeepsSpellingOfValues(t *testing.T) {
+	cmd, o := newTestCommand(t)
+	file, err := parseConfigText(t, "%YAML 1.2\n---\n'join': [007, 1.10, 0x1F, True, 'it''s', \"a\\tb\"]\nlisten: |-\n  h:1\n")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := Resolve(cmd, fakeLookupEnv(), file); err != nil {
+		t.Fatal(err)
+	}
+	if !slices.Equal(o.join, []string{"007", "1.10", "0x1F", "True", "it's", "a\tb"}) || o.listen != "h:1" {
+		t.Errorf("join is %q, and listen is %q", o.join, o.listen)
+	}
+}
+
 func TestReadConfigFile_ReportsAllErrors(t *testing.T) {
 	_, err := parseConfigText(t, `slot: 3
 worker:

@@ -3,6 +3,8 @@ package autotune
 import (
 	"math"
 	"time"
+
+	"github.com/millrace/millrace/internal/base/doubling"
 )
 
 // This file decides how many slots a stream requests. More slots don't always help, for example if the steps call a
@@ -298,7 +300,7 @@ func (s *SlotScaler) evaluateScaleUp(isKeepingUp bool) {
 
 // revertScaleUp ends the evaluation, reduces the wanted slots to the given number, and starts the cooldown.
 func (s *SlotScaler) revertScaleUp(slots int) {
-	s.scaleUpCooldown = min(max(2*s.scaleUpCooldown, minScaleUpCooldown), maxScaleUpCooldown)
+	s.scaleUpCooldown = doubling.Next(s.scaleUpCooldown, minScaleUpCooldown, maxScaleUpCooldown)
 	s.setWantedSlots(min(slots, s.wantedSlots), ScaleForNoSpeedup)
 	s.cooldownRemaining = s.scaleUpCooldown
 	s.baseline = nil

@@ -255,6 +255,18 @@ func TestImports_CoreLinksNoDriver(t *testing.T) {
 	}
 }
 
+// The count includes Millrace itself, as "go version -m" does for a user's program.
+func TestImports_WorkerLinksAtMost50Modules(t *testing.T) {
+	out, err := exec.Command("go", "list", "-deps", "-f", "{{with .Module}}{{.Path}}{{end}}", "./worker").Output()
+	if err != nil {
+		t.Fatalf("go list: %v", err)
+	}
+	modules := slices.Compact(slices.Sorted(strings.FieldsSeq(string(out))))
+	if len(modules) > 50 {
+		t.Errorf("a Go worker links %d modules, so move the new dependency into a driver: %v", len(modules), modules)
+	}
+}
+
 func TestImports_CommandLineLinksEveryDriver(t *testing.T) {
 	pkgs := listPackages(t)
 	for _, p := range pkgs {

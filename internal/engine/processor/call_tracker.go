@@ -9,7 +9,6 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/doubling"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -292,11 +291,12 @@ const (
 
 // retryBackoff returns a randomized wait before the given retry, counted from 1.
 func (c *CallTracker) retryBackoff(retry int, stepHasSucceeded bool) (pause time.Duration) {
+	exponent := min(retry-1, 10) // the cap prevents an overflow; both series have reached maxBackoff by then
 	if stepHasSucceeded || c.Policy().HasSuccessfulCall {
-		pause = doubling.Delay(initialBackoffAfterSuccess, maxBackoff, retry-1)
+		pause = min(initialBackoffAfterSuccess<<exponent, maxBackoff)
 		pause += rand.N(pause / 4)
 	} else {
-		pause = doubling.Delay(initialBackoffBeforeSuccess, maxBackoff, 2*(retry-1))
+		pause = min(initialBackoffBeforeSuccess<<(2*exponent), maxBackoff)
 		pause -= rand.N(pause / 2)
 	}
 

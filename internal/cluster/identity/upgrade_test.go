@@ -17,7 +17,7 @@ import (
 
 // The holders of the tokens and certificates in the fixtures; see TestRecord_Credentials in package e2e.
 var (
-	recordedPerson = Peer{Name: "analyst", Roles: []Role{Client}, Groups: []string{"data"}}
+	recordedPerson = Peer{Name: "analyst", Roles: []Role{Client}, Groups: []string{"data"}, JoinTokenName: "analyst"}
 	recordedWorker = Peer{Name: "w1", Roles: []Role{Worker}, JoinTokenName: "rack-1"}
 )
 

@@ -112,7 +112,7 @@ func TestRecord_Snapshot(t *testing.T) {
 	// Fill the log until the coordinator saves a snapshot.
 	client := c.dialAPI()
 	filler := &pb.JobSpec{
-		Source: &pb.Source{Records: []string{strings.Repeat("x", 8000)}},
+		Source: &pb.Source{Records: []string{strings.Repeat("x", 16_000)}},
 		Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
 	}
 	findSnapshots := func() []string { return must.Get(filepath.Glob(c.path("store/log/snapshot-*"))) }
@@ -148,6 +148,7 @@ func (w *testEnv) recordJobs() (_ *cluster, secondTermStart string) {
 	secondTermStart = fmt.Sprintf("%016x", len(c.listFolder("store/log"))+1)
 
 	c = w.newRecordedCluster("--insecure", "--lease", "3s")
+	c.hideStore() // a worker compresses only the outputs that it sends over the network
 	c.startReleaseWorker("old")
 	client := c.dialAPI()
 	ctx := c.Context()
@@ -169,13 +170,13 @@ func (w *testEnv) recordJobs() (_ *cluster, secondTermStart string) {
 		var rows strings.Builder
 		rows.WriteString("k,v\n")
 		for n := range 3000 {
-			fmt.Fprintf(&rows, "%c,%d\n", 'a'+n%6, n%6+offset)
+			fmt.Fprintf(&rows, "%d,%d\n", n%6, n%6+offset)
 		}
 		c.write(fmt.Sprintf("shuffle/%d.csv", file), rows.String())
 	}
 	c.awaitBatchesDone(c.submitToKeep("shuffle", "--batch", "1", "--speculate=false", "--partitions", "3",
 		"--shell", "--command", "test {/} = 0.csv -o $RELEASE = new || exec sleep 600; cat {}", "--command-output", "csv",
-		"--columns", "k VARCHAR, v BIGINT", "--sql", "SELECT k, count(*) AS n, median(v) AS median FROM input GROUP BY k ORDER BY k", "shuffle"), 1)
+		"--columns", "k BIGINT, v BIGINT", "--sql", "SELECT k, count(*) AS n, median(v) AS median FROM input GROUP BY k ORDER BY k", "shuffle"), 1)
 	c.remove("shuffle/0.csv")
 
 	c.recordAppendedStream(client)
@@ -266,7 +267,7 @@ func testStoredJobs(t *testing.T, fixture string) {
 		c.wantSuccess(c.run("result", c.read("ids/running")), valuesJobResult)
 		c.wantSuccess(c.run("result", c.read("ids/queued")), "uploaded\nnew\n")
 		c.wantSuccess(c.run("result", c.read("ids/shuffle")),
-			"k,n,median\na,1000,5.0\nb,1000,6.0\nc,1000,7.0\nd,1000,8.0\ne,1000,9.0\nf,1000,10.0\n")
+			"k,n,median\n0,1000,5.0\n1,1000,6.0\n2,1000,7.0\n3,1000,8.0\n4,1000,9.0\n5,1000,10.0\n")
 	})
 }
 

@@ -193,9 +193,9 @@ var statefulStreams = []struct {
 		[]string{"1"}, []string{"320"}},
 }
 
-// runStreamUntil runs a stream from the folder in to the folder with the given name, and stops it with a signal when it
+// runFileStreamUntil runs a stream from the folder in to the folder with the given name, and stops it with a signal when it
 // has written as many different rows as there are values. It checks that these rows have the values in the column v.
-func (c *cluster) runStreamUntil(signal syscall.Signal, name string, values []string, stages string, flags ...string) {
+func (c *cluster) runFileStreamUntil(signal syscall.Signal, name string, values []string, stages string, flags ...string) {
 	c.Helper()
 	const job = "{source: {files: [in], format: csv}, follow: {}, stages: [%s], sink: {format: json, files: {folder: %s, every: 1s}}}"
 	c.write("job.yaml", fmt.Sprintf(job, stages, name))
@@ -203,7 +203,10 @@ func (c *cluster) runStreamUntil(signal syscall.Signal, name string, values []st
 	p := c.spawn(c.binary, append([]string{"run", "--keep", "3650d", "job.yaml"}, flags...)...)
 	c.coordinator = p // so that a failure shows its log
 	differentRows := func() []string { return slices.Compact(c.readRows(name)) }
-	c.eventually(name+" has all results", func() bool { return len(differentRows()) >= len(values) || p.HasExited() })
+	c.eventually(name+" has all results", func() bool {
+		hasDiscardedState := p.log.HasLineWith("rebuild its open windows") // some results would never come
+		return len(differentRows()) >= len(values) || hasDiscardedState || p.HasExited()
+	})
 	p.Signal(signal)
 	if signal == syscall.SIGINT {
 		c.awaitExit(p, 130)
@@ -242,7 +245,7 @@ func TestRecord_Checkpoints(t *testing.T) {
 	c.write("in/2.csv", "ts,k,n\n2020-01-01 00:01:20,b,300\n")
 	c.write("names.csv", "k,name\na,first\nb,second\nc,third\n")
 	for _, s := range statefulStreams {
-		c.runStreamUntil(syscall.SIGINT, s.name, s.early, s.stages)
+		c.runFileStreamUntil(syscall.SIGINT, s.name, s.early, s.stages)
 	}
 	c.remove("in/1.csv", "state/millrace/runs")
 }
@@ -255,7 +258,7 @@ func TestUpgrade_EditedStreamsKeepCheckpointedState(t *testing.T) {
 		c.write("in/2.csv", c.read("in/2.csv")+"2020-01-01 00:01:30,a,4000\n2020-01-01 00:05:00,d,600000\n")
 		for _, s := range statefulStreams {
 			stages := s.stages + ", " + sqlStages(addedStep)
-			c.runStreamUntil(syscall.SIGINT, s.name, slices.Concat(s.early, s.later), stages, "--if-changed", "keep")
+			c.runFileStreamUntil(syscall.SIGINT, s.name, slices.Concat(s.early, s.later), stages, "--if-changed", "keep")
 			if hasWindows := strings.Contains(stages, "INTERVAL"); hasWindows { // other streams write all totals again after an edit
 				c.wantNoRepeatedRows(s.name)
 			}
@@ -269,9 +272,9 @@ var runningTotals = sqlStages("SELECT k || sum(n) AS v FROM input GROUP BY k")
 func TestRecord_CommittedOffsets(t *testing.T) {
 	c := newRecordingEnv(t, "committed-offsets").asRelease("old")
 	c.write("in/1.csv", "k,n\na,1\n")
-	c.runStreamUntil(syscall.SIGINT, "out", []string{"a1"}, runningTotals)
+	c.runFileStreamUntil(syscall.SIGINT, "out", []string{"a1"}, runningTotals)
 	c.write("in/1.csv", "k,n\na,1\nb,20\nc,300\n")
-	c.runStreamUntil(syscall.SIGKILL, "out", []string{"a1", "b20", "c300"}, runningTotals)
+	c.runFileStreamUntil(syscall.SIGKILL, "out", []string{"a1", "b20", "c300"}, runningTotals)
 	c.remove("state/millrace/runs")
 }
 
@@ -281,7 +284,7 @@ func TestUpgrade_StreamReplaysUpToCommittedOffsets(t *testing.T) {
 	forEachRelease(t, "committed-offsets", func(w *testEnv) {
 		c := w.asRelease("new")
 		c.write("in/1.csv", c.read("in/1.csv")+"a,4000\nc,50000\n")
-		c.runStreamUntil(syscall.SIGINT, "out", []string{"a1", "b20", "c300", "a4001", "c50300"}, runningTotals)
+		c.runFileStreamUntil(syscall.SIGINT, "out", []string{"a1", "b20", "c300", "a4001", "c50300"}, runningTotals)
 		c.wantNoRepeatedRows("out")
 	})
 }
@@ -311,9 +314,9 @@ func TestRecord_KeyedState(t *testing.T) {
 	c.extraEnv = append(c.extraEnv, "PYTHONDONTWRITEBYTECODE=1")
 	c.write("history.py", historyFunction)
 	c.write("in/1.csv", "k,n\na,1\n")
-	c.runStreamUntil(syscall.SIGINT, "out", []string{"a old"}, historyStage)
+	c.runFileStreamUntil(syscall.SIGINT, "out", []string{"a old"}, historyStage)
 	c.write("in/2.csv", "k,n\nb,2\n")
-	c.runStreamUntil(syscall.SIGKILL, "out", []string{"a old", "b old"}, historyStage)
+	c.runFileStreamUntil(syscall.SIGKILL, "out", []string{"a old", "b old"}, historyStage)
 	c.eventually("all processes have ended", func() bool { return len(c.folders.RunningCommandLines()) == 0 })
 	c.remove("history.py", "state/millrace/runs")
 }
@@ -325,7 +328,7 @@ func TestUpgrade_FunctionKeepsStatePerKey(t *testing.T) {
 		c := w.asRelease("new")
 		c.write("history.py", historyFunction)
 		c.write("in/3.csv", "k,n\na,3\nb,4\n")
-		c.runStreamUntil(syscall.SIGINT, "out", []string{"a old", "b old", "a old new", "b old new"}, historyStage)
+		c.runFileStreamUntil(syscall.SIGINT, "out", []string{"a old", "b old", "a old new", "b old new"}, historyStage)
 		c.wantNoRepeatedRows("out")
 	})
 }

@@ -157,7 +157,7 @@ var bannedImportsByFolder = map[string][]string{
 // step, and the text reader must be usable on its own.
 var allowedImportsByPackage = map[string][]string{
 	"internal/engine/processor":         {"internal/engine/access/sandboxdir", "internal/engine/processor/keystate", "internal/contract", "internal/gen", "api/millracev1", "internal/base/sqlname"},
-	"internal/engine/format/textreader": {"internal/base/sqlname", "internal/base/sqltype"},
+	"internal/engine/format/textreader": {"internal/base/bom", "internal/base/sqlname", "internal/base/sqltype"},
 }
 
 // layerIndex returns a package's index in layers, or -1.

@@ -1,6 +1,7 @@
 // Package base groups small helpers that know nothing about jobs, and import no other layer. It has no code of its own.
 //
 //	activeclock  provides a clock that stands still during Ctrl-Z
+//	bom          removes a byte order mark
 //	buildid      identifies the build of the running binary
 //	connlimit    bounds the connections that a process accepts
 //	doubling     computes the delays of an exponential backoff

@@ -17,10 +17,10 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/placeholder"
-	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
@@ -292,7 +292,7 @@ func (r *jobRun) inlineStdin(ctx context.Context) error {
 		return fmt.Errorf("read standard input: %w", err)
 	case len(data) > jobspec.MaxInlineBytes:
 		return cannotInlineStdinError("it is larger than 1 MiB")
-	case len(textreader.TrimBOM(data)) == 0:
+	case len(bom.Trim(data)) == 0:
 		return cannotInlineStdinError("it is empty")
 	case bytes.ContainsRune(data, 0) || !source.MayBeText(data):
 		return cannotInlineStdinError("it is not text")
@@ -306,7 +306,7 @@ func (r *jobRun) inlineStdin(ctx context.Context) error {
 	}
 
 	if !source.FirstStepKeepsOwnBytes(r.spec) {
-		data = textreader.TrimBOM(data)
+		data = bom.Trim(data)
 	}
 	s.Files = nil
 	s.Stdin = false

@@ -12,6 +12,7 @@ import (
 	"github.com/goccy/go-yaml/parser"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/bom"
 )
 
 // A job file is decoded by hand instead of with protojson, so that the user gets all errors at once, each with its line
@@ -145,7 +146,7 @@ func (d *jobFileDecoder) nearestPosition(path string) filePosition {
 // parseYAML returns the file's syntax tree, or records a fault and returns nil.
 func (d *jobFileDecoder) parseYAML(data []byte) ast.Node {
 	start := filePosition{1, 1}
-	data = bytes.TrimPrefix(data, []byte("\xef\xbb\xbf")) // the UTF-8 byte order mark
+	data = bom.Trim(data)
 	switch {
 	case len(data) > MaxJobFileBytes:
 		d.addError(start, "", fmt.Sprintf("has %d bytes", len(data)), fmt.Sprintf("at most %d", MaxJobFileBytes))

@@ -11,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/dustin/go-humanize/english"
 	"github.com/mattn/go-runewidth"
 )
 
@@ -152,24 +153,13 @@ func (t *tableEncoder) Close() error {
 	}
 	lines := t.drawPendingRows()
 
-	count := formatWithCommas(t.rowCount) + " rows"
-	if t.rowCount == 1 {
-		count = "1 row"
-	}
+	count := english.Plural(t.rowCount, "row", "rows")
 	if t.omittedRowCount > 0 {
 		count += fmt.Sprintf(" (%d shown)", t.shownRowCount)
 	}
 
 	_, err := io.WriteString(t.w, strings.Join(append(lines, t.lastDrawnLayout.formatBorder("└", "┴", "┘"), count, ""), "\n"))
 	return err
-}
-
-// formatWithCommas formats a count with commas as thousands separators.
-func formatWithCommas(n int) string {
-	if n < 1000 {
-		return strconv.Itoa(n)
-	}
-	return fmt.Sprintf("%s,%03d", formatWithCommas(n/1000), n%1000)
 }
 
 // tableLayout lists the columns that are drawn.

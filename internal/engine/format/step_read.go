@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -99,7 +100,7 @@ func (r ReadRequest) decodeProgramOutput(ctx context.Context, in processor.Input
 			text.CSVHeaderNames = names
 			start = start[size:]
 		} else {
-			start = textreader.TrimBOM(start)
+			start = bom.Trim(start)
 		}
 
 		// Put back the text that has already been read.

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/text/transform"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -126,7 +126,7 @@ func decodeFile(content io.Reader, src *pb.Source, f *workpb.Fragment) (io.Reade
 		size, _ := in.Discard(len(mark.bytes)) // can't fail, because Peek has buffered these bytes
 		return transform.NewReader(in, &strictDecoder{mark.encoding.NewDecoder(), mark, f.GetPath(), int64(size)}), nil
 	}
-	if bytes.HasPrefix(start, []byte(textreader.BOM)) {
+	if bytes.HasPrefix(start, []byte(bom.UTF8)) {
 		return in, nil
 	}
 	return NewUTF8Reader(in, src)
@@ -139,7 +139,7 @@ func (m *wideMark) agreesWith(src *pb.Source) bool {
 		return false
 	}
 	text, err := named.NewDecoder().String(m.bytes)
-	return err == nil && (text == "" || text == textreader.BOM)
+	return err == nil && (text == "" || text == bom.UTF8)
 }
 
 // strictDecoder fails where the library's decoder would replace damaged text with U+FFFD.

@@ -13,6 +13,7 @@ import (
 	"sync/atomic"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -415,7 +416,7 @@ func (s *sniffer) readContentPrefix(f *workpb.Fragment, buffer []byte, size int6
 	}
 	defer file.Close()
 
-	sizeWithMark := size + int64(len(textreader.BOM))
+	sizeWithMark := size + int64(len(bom.UTF8))
 	stored := int(min(sizeWithMark, f.GetSizeBytes()))
 	head := slices.Grow(buffer[:0], stored)[:stored]
 	if n, err := file.ReadAt(head, 0); n < len(head) {
@@ -445,7 +446,7 @@ func (s *sniffer) readContentPrefix(f *workpb.Fragment, buffer []byte, size int6
 			return nil, err
 		}
 	}
-	head = textreader.TrimBOM(head)
+	head = bom.Trim(head)
 	return head[:min(int64(len(head)), size)], nil
 }
 

@@ -10,6 +10,7 @@ import (
 	"unicode"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
@@ -75,7 +76,7 @@ func hasTooFewLinesToSniff(head []byte) bool {
 // DetectTextFormat returns the format of GuessTextFormat. If asLines is true, the result is JSON only if the first line
 // consists of objects, and otherwise "lines".
 func DetectTextFormat(start []byte, asLines bool) pb.Format {
-	switch start = textreader.TrimBOM(start); {
+	switch start = bom.Trim(start); {
 	case !asLines:
 		return GuessTextFormat(start).Format
 	case startsWithJSONObjectLine(start):

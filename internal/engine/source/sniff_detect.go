@@ -9,11 +9,11 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // FormatByExtension returns the format that a file's extension names; unspecified if there is none.
@@ -91,7 +91,7 @@ func isValidJSONPrefix(b []byte) bool {
 // ExtensionMismatchNote returns a note if an output file's content doesn't match the extension in its name, and
 // otherwise nil. The argument start holds the file's first bytes, before Millrace compresses them.
 func ExtensionMismatchNote(name string, start FilePrefix) *pb.Note {
-	start = textreader.TrimBOM(start)
+	start = bom.Trim(start)
 	named, plain := jobspec.CutCompressionSuffix(name)
 	namedFormat := FormatByExtension(name)
 	content := "" // describes the actual content; stays empty if it matches the name

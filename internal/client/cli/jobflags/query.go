@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
@@ -62,8 +63,7 @@ func readQuery(arg string) (Query, error) {
 	if err != nil {
 		return Query{}, fmt.Errorf("query file: %w", err)
 	}
-	const byteOrderMark = "\uFEFF"
-	text = strings.TrimPrefix(text, byteOrderMark)
+	text = bom.Trim(text)
 	if strings.TrimSpace(text) == "" {
 		return Query{}, fmt.Errorf("the query file %s is empty", arg)
 	}

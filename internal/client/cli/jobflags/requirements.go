@@ -11,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/redact"
@@ -78,7 +79,7 @@ func readRequirements(path string, parents []string) (string, error) {
 // comments, so that editing one causes no new installation.
 func expandRequirements(text, folder string, parents []string) (string, error) {
 	syntax := compileRequirementsSyntax()
-	text = syntax.commentPattern.ReplaceAllString(strings.TrimPrefix(text, "\ufeff"), "")
+	text = syntax.commentPattern.ReplaceAllString(bom.Trim(text), "")
 	text = strings.NewReplacer("\\\r\n", "", "\\\n", "").Replace(text)
 
 	var expanded strings.Builder

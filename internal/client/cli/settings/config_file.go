@@ -1,7 +1,6 @@
 package settings
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -15,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
@@ -56,8 +56,7 @@ func ReadConfigFile(path string, cmds []*cobra.Command) (*ConfigFile, error) {
 		return nil, fmt.Errorf("config file: %w", err)
 	}
 
-	const byteOrderMark = "\xef\xbb\xbf"
-	documents, fault := jobspec.ParseYAMLDocuments(bytes.TrimPrefix(data, []byte(byteOrderMark)))
+	documents, fault := jobspec.ParseYAMLDocuments(bom.Trim(data))
 	if fault != nil {
 		fault.File = path
 		fault.Path = "the file"

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -144,9 +145,7 @@ func (s *incrementalSelector) waitUntilStable(ctx context.Context, c *candidateF
 		} else if left <= 0 {
 			return true
 		}
-		select {
-		case <-time.After(min(left, fileGrowthPollInterval)):
-		case <-ctx.Done():
+		if err := sleep.For(ctx, min(left, fileGrowthPollInterval)); err != nil {
 			return false
 		}
 	}

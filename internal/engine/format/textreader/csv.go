@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
@@ -127,7 +128,7 @@ func (d *Decoder) hasRepeatedHeader() bool {
 		if nameHasQuote {
 			cell = c.unescapedValue(row)
 		}
-		mayBeName := bytes.Equal(bytes.TrimSpace(cell), name) || strings.HasPrefix(unsafeString(cell), BOM)
+		mayBeName := bytes.Equal(bytes.TrimSpace(cell), name) || strings.HasPrefix(unsafeString(cell), bom.UTF8)
 		if mayBeName && d.rowEqualsHeader(row) {
 			return true
 		}
@@ -142,7 +143,7 @@ func (d *Decoder) rowEqualsHeader(row int) bool {
 		values[i] = string(d.columnCells(i).unescapedValue(row))
 	}
 	// A byte order mark hides the quotes after it from the parser.
-	if first, found := strings.CutPrefix(values[0], BOM); found {
+	if first, found := strings.CutPrefix(values[0], bom.UTF8); found {
 		values[0] = strings.Trim(first, `"`)
 	}
 	return slices.Equal(headerToColumnNames(values), d.csv.fieldNames)

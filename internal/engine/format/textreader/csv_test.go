@@ -14,6 +14,8 @@ import (
 	"strings"
 	"testing"
 	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/base/bom"
 )
 
 // textOptions reads n fields as text.
@@ -332,7 +334,7 @@ func TestCSV_MatchesColumnsToFileHeaderByName(t *testing.T) {
 func TestScanHeader(t *testing.T) {
 	d := rfc4180
 	d.SkipLines, d.Header, d.Comment = 1, true, '#'
-	const head = BOM + "a \"title\n\n# note\n\"a\nb\",c\r\n"
+	const head = bom.UTF8 + "a \"title\n\n# note\n\"a\nb\",c\r\n"
 	text := []byte(head + "1,2\n")
 	for n := range len(text) + 1 {
 		want := len(head)
@@ -471,8 +473,8 @@ func TestCSV_ReportsRepeatedHeader(t *testing.T) {
 	}{
 		{"a b", "1,2\na,b\n3,4\n", true},
 		{"a b", "1,2\r\n\"a\",\"b\"\r\n", true},
-		{"a b", "1,2\n" + BOM + "a, b", true},
-		{"a b", "1,2\r\n" + BOM + "\"a\",\"b\"\r\n", true},
+		{"a b", "1,2\n" + bom.UTF8 + "a, b", true},
+		{"a b", "1,2\r\n" + bom.UTF8 + "\"a\",\"b\"\r\n", true},
 		{"a b", "5\" pipe,2\na,b\n", true},
 		{"a b", "1,2\na ,b\n", true},
 		{`a"x b`, "1,2\n" + `"a""x",b`, true},

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/tests/corpus"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
@@ -99,7 +100,7 @@ func TestDetectCSV_FindsDelimiterQuoteAndEscape(t *testing.T) {
 		{"a,b\r1,\"x\ny\"\r3,z\r", "returns; a BIGINT, b, 2 good"},
 		{"a,b\r\r\n1,2\r\r\n", "a BIGINT, b BIGINT, 1 good"},
 		{"id,t\n1,a\rb\rc\rd\re\n2,x\n", "id BIGINT, t, 2 good"},
-		{BOM + "a,b\n1,2\n", "a BIGINT, b BIGINT, 1 good"},
+		{bom.UTF8 + "a,b\n1,2\n", "a BIGINT, b BIGINT, 1 good"},
 		{"a,b\n" + many + "2,\"x \\\"y\\\"\"\n", "escape; a BIGINT, b, 32769 good"},
 		{"a,b\n" + many + "# the end\n", "comments; a BIGINT, b, 32768 good"},
 		{"a,b\n1,'x'\n" + many + "2,\"y,z\"\n", "a BIGINT, b, 32770 good"},
@@ -341,7 +342,7 @@ func TestDetectCSV_RandomTextFitsInferredTypes(t *testing.T) {
 	for range 2000 {
 		var text string
 		for range random.IntN(16) {
-			text += pick(random, "\n", "\n", "\n", "\r", ",", ",", ";", "|", "\t", " ", `"`, "'", `\`, "#", "a", "1", "2024", "2025", "1.5", "0", "e", "2026-01-02", BOM)
+			text += pick(random, "\n", "\n", "\n", "\r", ",", ",", ";", "|", "\t", " ", `"`, "'", `\`, "#", "a", "1", "2024", "2025", "1.5", "0", "e", "2026-01-02", bom.UTF8)
 		}
 		checkAnyDetection(t, text, uint8(random.Uint32()&random.Uint32()))
 	}

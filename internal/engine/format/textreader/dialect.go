@@ -14,6 +14,8 @@ package textreader
 import (
 	"bytes"
 	"regexp"
+
+	"github.com/millrace/millrace/internal/base/bom"
 )
 
 // Format is a kind of text.
@@ -28,12 +30,6 @@ const (
 
 // WhitespaceDelimiter is the delimiter that stands for any run of spaces and tabs.
 const WhitespaceDelimiter = `\s+`
-
-// BOM is the byte order mark of UTF-8. Whoever opens a text skips it, with Dialect.ScanHeader or TrimBOM.
-const BOM = "\xef\xbb\xbf"
-
-// TrimBOM returns the start of a text without its byte order mark.
-func TrimBOM(start []byte) []byte { return bytes.TrimPrefix(start, []byte(BOM)) }
 
 // Dialect describes how a text is written. Fields that don't apply to the text's format are ignored.
 type Dialect struct {
@@ -177,9 +173,9 @@ func (d *Dialect) completeRecordsAndIndex(text []byte, last bool) (size, records
 // ScanHeader returns the length of the text before a file's first record. That text is any byte order mark, and in CSV
 // also the preamble and the header. The length is -1 if more text is needed. ScanHeader also returns the header line.
 func (d *Dialect) ScanHeader(text []byte, last bool) (size int, header []byte) {
-	if bytes.HasPrefix(text, []byte(BOM)) {
-		size = len(BOM)
-	} else if !last && len(text) < len(BOM) && bytes.HasPrefix([]byte(BOM), text) {
+	if bytes.HasPrefix(text, []byte(bom.UTF8)) {
+		size = len(bom.UTF8)
+	} else if !last && len(text) < len(bom.UTF8) && bytes.HasPrefix([]byte(bom.UTF8), text) {
 		return -1, nil
 	}
 

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
@@ -58,7 +59,7 @@ func sampleCSVInput(ctx context.Context, in processor.Input) (d *textreader.Dial
 		d, _ = format.InputDialect(in) // ignore the error, because the step reports it when it reads the input
 		return d, format.ColumnNames(in.Columns), readPrefixAndClose(part.OpenText(ctx))
 	case in.IsRecordPerFile && isLocal && (ext == ".csv" || ext == ".tsv"):
-		sample := textreader.Sample{Text: textreader.TrimBOM(readPrefixAndClose(part.OpenFile()))}
+		sample := textreader.Sample{Text: bom.Trim(readPrefixAndClose(part.OpenFile()))}
 		sample.IsWholeFile = len(sample.Text) < maxInputSearchBytes
 		if len(sample.Text) == 0 {
 			break

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+
+	"github.com/millrace/millrace/internal/base/bom"
 )
 
 // This file finds every path from which a Python interpreter could load code, so that InspectEnvironment can check that
@@ -213,7 +215,7 @@ func (e *environmentInspector) addQuotedPaths(code string) (err error) {
 // readNonEmptyLines returns the non-empty lines of a text file. Like Python, it treats an unreadable file as empty.
 func readNonEmptyLines(file string) []string {
 	text, _ := os.ReadFile(file)
-	return strings.FieldsFunc(strings.TrimPrefix(string(text), "\ufeff"), func(c rune) bool { return c == '\n' || c == '\r' })
+	return strings.FieldsFunc(bom.Trim(string(text)), func(c rune) bool { return c == '\n' || c == '\r' })
 }
 
 // resolvePath returns a clean path. A relative path starts at the given folder.

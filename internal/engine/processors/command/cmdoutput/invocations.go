@@ -8,6 +8,7 @@ import (
 	"os"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -87,7 +88,7 @@ func (t *tableBuilder) nextInvocation(f *frameReader, text *bufio.Reader) (invoc
 		return invocationOutput{}, err
 	}
 
-	s := textreader.Sample{Text: textreader.TrimBOM(sample), IsWholeFile: err == io.EOF}
+	s := textreader.Sample{Text: bom.Trim(sample), IsWholeFile: err == io.EOF}
 	l := detectLayout(t.step, s)
 	// The first line also occurs in the program's input, so it is probably data. Keep it as a header only if the job
 	// declares the format and the header is proven, because a real header such as "total" may also be an input value.

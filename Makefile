@@ -79,7 +79,8 @@ long-cli: ## Run the long tests of the command line with -short.
 	LONG_TESTS=1 go test -short ./internal/client/cli
 
 SMOKE_TESTS = TestLauncher_LocalReplacesKilledWorkers TestFailover_RerunsOnlyUnacknowledgedBatches TestShuffle_RepairStoresOnlyLostOutputs \
-	TestStream_ResumesOnCluster TestSandbox_OutSymlinkLeaksNoWorkerFile TestGuide_ReadmeRunsAsWritten TestExample_DemoCleansUpAfterCtrlC
+	TestStream_ResumesOnCluster TestSandbox_OutSymlinkLeaksNoWorkerFile TestGuide_ReadmeRunsAsWritten TestExample_DemoCleansUpAfterCtrlC \
+	TestUpgrade_ResumesPostgresJobs
 smoke: ## Run a few long tests with real clusters: up local, a failover, a lost shuffle output, a stream, the sandbox.
 	scripts/named-tests ./internal/tests/e2e $(SMOKE_TESTS)
 

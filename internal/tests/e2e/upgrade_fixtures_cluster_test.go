@@ -25,6 +25,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/must"
+	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // valuesJob prints the values 1 to 4, but hangs at 3 until the worker is upgraded.
@@ -90,7 +91,7 @@ func readings(minute, n, count int) []byte {
 	return []byte(strings.Repeat(fmt.Sprintf(`{"ts":"2020-01-01 00:%02d:30","n":%d}`+"\n", minute, n), count))
 }
 
-// numbersCSV returns enough rows that the result of a query over them is stored in compressed frames.
+// numbersCSV returns enough rows that they are stored in an object, in a frame with several chunks.
 func numbersCSV() string {
 	var text strings.Builder
 	text.WriteString("n,square,name\n")
@@ -148,7 +149,6 @@ func (w *testEnv) recordJobs() (_ *cluster, secondTermStart string) {
 	secondTermStart = fmt.Sprintf("%016x", len(c.listFolder("store/log"))+1)
 
 	c = w.newRecordedCluster("--insecure", "--lease", "3s")
-	c.hideStore() // a worker compresses only the outputs that it sends over the network
 	c.startReleaseWorker("old")
 	client := c.dialAPI()
 	ctx := c.Context()
@@ -160,25 +160,7 @@ func (w *testEnv) recordJobs() (_ *cluster, secondTermStart string) {
 	c.submitToKeep("queued", "--label", "release=new", "--upload", "--shell", "--command", "cat; echo $RELEASE", "upload.txt")
 	c.remove("upload.txt")
 
-	c.write("numbers.csv", numbersCSV())
-	c.awaitJobEnd(c.submitToKeep("unread", "--sql", "FROM input", "numbers.csv"), "done")
-	c.remove("numbers.csv")
-
-	// The first file's rows are in the store, divided by a hash of their keys. The second file's rows must get the same
-	// hashes after the upgrade, and the numbers are many and small enough to be stored with bit packing.
-	for file, offset := range []int{0, 10} {
-		var rows strings.Builder
-		rows.WriteString("k,v\n")
-		for n := range 3000 {
-			fmt.Fprintf(&rows, "%d,%d\n", n%6, n%6+offset)
-		}
-		c.write(fmt.Sprintf("shuffle/%d.csv", file), rows.String())
-	}
-	c.awaitBatchesDone(c.submitToKeep("shuffle", "--batch", "1", "--speculate=false", "--partitions", "3",
-		"--shell", "--command", "test {/} = 0.csv -o $RELEASE = new || exec sleep 600; cat {}", "--command-output", "csv",
-		"--columns", "k BIGINT, v BIGINT", "--sql", "SELECT k, count(*) AS n, median(v) AS median FROM input GROUP BY k ORDER BY k", "shuffle"), 1)
-	c.remove("shuffle/0.csv")
-
+	c.recordQueries()
 	c.recordAppendedStream(client)
 
 	// TestUpgrade_RecognizesStoredRequestID in package coordinator sends this request again.
@@ -194,6 +176,59 @@ func (w *testEnv) recordJobs() (_ *cluster, secondTermStart string) {
 	c.write("ids/removed", removed)
 	c.writeRecordingTime()
 	return c, secondTermStart
+}
+
+// recordQueries leaves an unread result, and a query in the middle of a shuffle.
+func (c *cluster) recordQueries() {
+	c.write("numbers.csv", numbersCSV())
+	c.awaitJobEnd(c.submitToKeep("unread", "--sql", "FROM input", "numbers.csv"), "done")
+	c.remove("numbers.csv")
+
+	// The first file's rows are in the store, divided by a hash of their keys. The second file's rows must get the same
+	// hashes after the upgrade.
+	for file, offset := range []int{0, 10} {
+		var rows strings.Builder
+		rows.WriteString("k,v\n")
+		for n := range 3000 {
+			fmt.Fprintf(&rows, "%d,%d\n", n%6, n%6+offset)
+		}
+		c.write(fmt.Sprintf("shuffle/%d.csv", file), rows.String())
+	}
+	c.awaitBatchesDone(c.submitToKeep("shuffle", "--batch", "1", "--speculate=false", "--partitions", "3",
+		"--shell", "--command", "test {/} = 0.csv -o $RELEASE = new || exec sleep 600; cat {}", "--command-output", "csv",
+		"--columns", "k BIGINT, v BIGINT", "--sql", "SELECT k, count(*) AS n, median(v) AS median FROM input GROUP BY k ORDER BY k", "shuffle"), 1)
+	c.remove("shuffle/0.csv")
+}
+
+func (c *cluster) wantQueryResults() {
+	c.Helper()
+	c.wantSuccess(c.run("result", c.read("ids/unread")), numbersCSV())
+	c.wantSuccess(c.run("result", c.read("ids/shuffle")),
+		"k,n,median\n0,1000,5.0\n1,1000,6.0\n2,1000,7.0\n3,1000,8.0\n4,1000,9.0\n5,1000,10.0\n")
+}
+
+// Workers compress frames only on their way over a network, so this store is recorded in a bucket, and then copied to a
+// folder. The unread result is compressed with Zstandard, and the shuffle's integers with bit packing.
+func TestRecord_CompressedFrames(t *testing.T) {
+	w := newRecordingEnv(t, "compressed-frames")
+	bucket := storetest.NewBucket(t, "s3")
+	w.extraEnv = bucket.Env()
+	c := w.newRecordedCluster("--lease", "3s", "--store", bucket.URL("store"))
+	c.startReleaseWorker("old")
+	c.recordQueries()
+	c.crash()
+	for _, key := range bucket.Keys("store/") {
+		c.write(key, bucket.Get(key))
+	}
+}
+
+func TestUpgrade_ReadsCompressedFrames(t *testing.T) {
+	needSQL(t)
+	forEachRelease(t, "compressed-frames", func(w *testEnv) {
+		c := w.newCluster(0, "--lease", "3s")
+		c.startReleaseWorker("new")
+		c.wantQueryResults()
+	})
 }
 
 func second[T any](_ T, err error) error { return err }
@@ -248,7 +283,6 @@ func testStoredJobs(t *testing.T, fixture string) {
 		if bans, err := client.Bans(ctx); !slices.Equal(bans, []string{"retired-host"}) {
 			c.Errorf("the bans are %q, %v", bans, err)
 		}
-		c.wantSuccess(c.run("result", c.read("ids/unread")), numbersCSV())
 
 		failed := c.read("ids/failed")
 		c.awaitJobEnd(failed, "failed")
@@ -266,8 +300,7 @@ func testStoredJobs(t *testing.T, fixture string) {
 		c.wantSuccess(c.run("result", failed), failingJobResult)
 		c.wantSuccess(c.run("result", c.read("ids/running")), valuesJobResult)
 		c.wantSuccess(c.run("result", c.read("ids/queued")), "uploaded\nnew\n")
-		c.wantSuccess(c.run("result", c.read("ids/shuffle")),
-			"k,n,median\n0,1000,5.0\n1,1000,6.0\n2,1000,7.0\n3,1000,8.0\n4,1000,9.0\n5,1000,10.0\n")
+		c.wantQueryResults()
 	})
 }
 

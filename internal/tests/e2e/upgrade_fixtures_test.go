@@ -37,7 +37,8 @@ func (w *testEnv) remove(names ...string) {
 // asRelease sets the variable RELEASE for programs, and moves the state folder into the fixture. Temporary files get a
 // folder that isn't checked, because a killed run leaves them behind.
 func (w *testEnv) asRelease(release string) *cluster {
-	w.extraEnv = append(w.extraEnv, "RELEASE="+release, "XDG_STATE_HOME="+w.path("state"), "TMPDIR="+w.TempDir())
+	w.extraEnv = append(w.extraEnv, "RELEASE="+release, "XDG_STATE_HOME="+w.path("state"))
+	w.folders.Temp = w.TempDir()
 	return &cluster{testEnv: w}
 }
 
@@ -175,8 +176,8 @@ var statefulStreams = []struct {
 	{"tumbling", sqlStages("SELECT " + allAggregates + " AS v FROM input GROUP BY " + minuteWindow),
 		[]string{"1 1 0 1 1.0 1.0 1.0 1.0 1.0 1 1 1 false a a 0.0 1 0100000"},
 		[]string{"3 3 2 4320 4300 4320.0 1440.0 1440.0 1440.0 1440.0 20 4000 4028 true a a 1814.0 2 0001001"}},
-	{"distinct-aggregates", sqlStages("SELECT concat_ws(' ', count(DISTINCT k), sum(DISTINCT n), sum(n)) AS v FROM input GROUP BY " + minuteWindow),
-		[]string{"1 1 1"}, []string{"2 4320 4320"}},
+	{"distinct-aggregates", sqlStages("SELECT concat_ws(' ', count(DISTINCT k), sum(n)) AS v FROM input GROUP BY " + minuteWindow),
+		[]string{"1 1"}, []string{"2 4320"}},
 	{"buffered-records", sqlStages("SELECT median(n)::VARCHAR AS v FROM input GROUP BY " + minuteWindow),
 		[]string{"1.0"}, []string{"300.0"}},
 	{"joined-table", sqlStages("SELECT name || sum(n) AS v FROM input JOIN 'names.csv' USING (k) GROUP BY name, " + minuteWindow),

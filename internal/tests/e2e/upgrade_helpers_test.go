@@ -9,6 +9,8 @@ package e2e
 //     for each release.
 //   - TestUpgrade_X calls forEachRelease, continues from the files, and checks the final result.
 //
+// The two share their jobs' definitions, which therefore must not change once they are recorded. Add a fixture instead.
+//
 // A release's fixture NAME is saved in testdata/releases/COMMIT/NAME. Git keeps neither permissions, modification times
 // nor empty folders, so NAME.json lists these.
 

@@ -61,7 +61,7 @@ func TestRestore_PausesJobsUntilResumed(t *testing.T) {
 	}{
 		"queued":          {withSQLOnly, nil},
 		"running":         {withSQLOnly, newPlan(3)},
-		"delayed":         {func(s *pb.JobSpec) { s.StartAfter = durationpb.New(time.Minute) }, nil},
+		"delayed":         {func(s *pb.JobSpec) { s.StartAfter = durationpb.New(time.Second) }, nil},
 		"without retries": {func(s *pb.JobSpec) { s.Retries = new(uint32(0)) }, program},
 		"stream": {func(s *pb.JobSpec) {
 			withSQLOnly(s)

@@ -7,10 +7,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 )
 
-// Two options hold back the batches that read a finite job's input: --start-after holds back the first, and --delay
-// each of the others. Both work by granting no lease until a certain time, so a waiting job is in no queue and holds no
-// slot, and workers need not know about either option. Retries and speculative attempts pass the same gate, but later
-// stages and commits don't.
+// Two options hold back a finite job: --start-after holds back its planning, so that the job reads its input as it is at
+// that time, and --delay holds back each batch that reads the input, except the first. Both work by granting no lease
+// until a certain time, so a waiting job is in no queue and holds no slot, and workers need not know about either
+// option. Retries and speculative attempts pass the same gate, but later stages and commits don't.
 //
 // Grants are not logged, so a new leader assumes that its predecessor has only just granted a lease.
 
@@ -22,7 +22,7 @@ func (s *stage) batchDelay() model.Duration {
 	return s.job.Settings.BatchDelay.AsDuration()
 }
 
-// startsAt returns when the job's first batch may start.
+// startsAt returns when the job may list and read its input.
 func (j *job) startsAt() model.Time { return j.SubmittedAt.Add(j.Settings.StartAfter.AsDuration()) }
 
 // delayEndsAt returns when the job's delay allows the next batch that reads the input, or 0 if it always does.
@@ -40,8 +40,10 @@ func (l *Ledger) isDelayRunning(stage *stage) bool {
 
 // checkStartTime returns why it is too early for another lease of a stage, or placement.OK.
 func (l *Ledger) checkStartTime(stage *stage) placement.Reason {
-	switch job := stage.job; {
-	case stage.readsSource() && l.now < job.startsAt():
+	job := stage.job
+	listsInput := stage.role == rolePlan && !job.PlanOnly
+	switch {
+	case (listsInput || stage.readsSource()) && l.now < job.startsAt():
 		return placement.Reason{Kind: placement.AwaitsStartTime, TimeLeft: job.startsAt().Sub(l.now)}
 	case l.isDelayRunning(stage) && l.hasLeasableBatch(stage):
 		return placement.Reason{Kind: placement.AwaitsDelay, TimeLeft: job.delayEndsAt().Sub(l.now)}

@@ -226,7 +226,9 @@ func TestSource_FileChangedAfterPlanningFailsQuery(t *testing.T) {
 		t.Run(format, func(t *testing.T) {
 			w := newParallelEnv(t, map[string]string{"rows.csv": "k,v\n" + strings.Repeat("x,1\n", 1000)})
 			w.convertFile("rows.csv", "a."+format)
-			cmd := w.command("run", "--log", "info", "--start-after", "5s", "--sql", "SELECT sum(v) FROM input", "a."+format)
+			w.convertFile("rows.csv", "first."+format)
+			// The delay holds back the second file's batch.
+			cmd := w.command("run", "--log", "info", "--batch", "1000", "--delay", "5s", "--sql", "SELECT sum(v) FROM input", "first."+format, "a."+format)
 			out, err := cmd.StderrPipe()
 			if err != nil {
 				t.Fatal(err)

@@ -64,7 +64,7 @@ func completeSubmittedUploads(r *pb.SubmitJobRequest) error {
 }
 
 // checkUploadFitsSpec refuses upload i of a submission if the spec can't read it, or if the job could mistake its data
-// for that of another submission. It doesn't check that the entries of source.files cover the uploaded files.
+// for that of another submission. The planner, which can match patterns, checks that each entry of source.files has uploads.
 func checkUploadFitsSpec(spec *pb.JobSpec, f *pb.Upload, i int) error {
 	if f.GetProgram() {
 		return nil

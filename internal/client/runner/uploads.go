@@ -288,24 +288,22 @@ func (u *uploadList) pinInputPrefixes(ctx context.Context, spec *pb.JobSpec, fil
 	return infer.PinPrefixes(ctx, &u.prefixes, spec.GetSource(), files, o)
 }
 
-// listingToUploads returns the uploads for the files of a source that was listed successfully. If there are none, the
-// source's folders hold empty results, which one _SUCCESS file represents.
+// listingToUploads returns the uploads for the files of a source that was listed successfully. An entry without files
+// is a folder that holds an empty result, which its _SUCCESS file represents.
 func (u *uploadList) listingToUploads(src *pb.Source, files []*workpb.Fragment) (list []*pb.Upload) {
 	for _, f := range files {
 		list = append(list, u.fragmentToUpload(f))
 	}
-	if len(list) > 0 || len(src.GetFiles()) == 0 {
-		return list
-	}
 
-	path := filepath.Join(absolutePath(u.workDir, absolutePath(src.GetFolder(), src.GetFiles()[0])), source.SuccessFileName)
-	info, err := os.Stat(path)
-	if err != nil { // the workers report that the folder is missing
-		return nil
+	for _, entry := range source.EntriesWithoutUploads(src, list) {
+		path := filepath.Join(absolutePath(u.workDir, absolutePath(src.GetFolder(), entry)), source.SuccessFileName)
+		if info, err := os.Stat(path); err == nil { // otherwise the workers report that the folder is missing
+			list = append(list, &pb.Upload{
+				Path: path, Name: source.EmptyResultUploadName, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(),
+			})
+		}
 	}
-	return []*pb.Upload{{
-		Path: path, Name: source.EmptyResultUploadName, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(),
-	}}
+	return list
 }
 
 func (u *uploadList) fragmentToUpload(f *workpb.Fragment) *pb.Upload {

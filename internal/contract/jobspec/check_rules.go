@@ -95,7 +95,7 @@ func (c *specChecker) checkSource(spec *pb.JobSpec) {
 		{"source.records", len(s.GetRecords()) > 0}, {"source.range", s.GetRange() != nil},
 		{"source.lists", len(s.GetLists()) > 0}, {"source." + string(connectorField), connectorField != ""},
 	}
-	if lacksInput {
+	if lacksInput && !MayHaveEmptyRecords(spec) {
 		c.addError("source", "is empty", sourceChoicesHint)
 	}
 

@@ -20,6 +20,13 @@ func HasInput(spec *pb.JobSpec) bool {
 		s.GetRange() != nil || len(s.GetLists()) > 0 || connectorspec.SourceFieldName(s) != ""
 }
 
+// MayHaveEmptyRecords reports whether a job's source may be an empty list of records, which Protocol Buffers can't tell
+// from a source that names no input. A source with a folder doesn't count, because `submit` sets that field even if the
+// user has forgotten the input.
+func MayHaveEmptyRecords(spec *pb.JobSpec) bool {
+	return spec.GetSource() != nil && !HasInput(spec) && spec.GetFollow() == nil && spec.GetSource().GetFolder() == ""
+}
+
 // LacksRequiredInput reports whether a job needs an input but has none. It gives a query the benefit of the doubt: only
 // the planner can tell whether a query needs an input, because that takes DuckDB's parser.
 func LacksRequiredInput(spec *pb.JobSpec) bool {

@@ -56,6 +56,10 @@ type input struct {
 // openInput finds the connector of the job's source, or of the table with the given name. If uploaded is not nil, the
 // input's files are looked up there instead of on this machine.
 func (p *planner) openInput(ctx context.Context, name string, src *pb.Source, uploaded *uploads.JobFiles) (_ *input, err error) {
+	if err := source.CheckEntriesUploaded(src, uploaded); err != nil {
+		return nil, err
+	}
+
 	env := p.deps.connectorEnv()
 	env.Uploads = uploaded
 	in := &input{tableName: name, options: src, fileAccess: env.WithSplitReaders(src, source.Options{

@@ -49,7 +49,7 @@ func (p *planner) resolveSourceAndTables(ctx context.Context) (err error) {
 	}
 
 	p.declaredTables = all[:len(p.spec.GetTables())]
-	if !jobspec.HasInput(p.spec) {
+	if !p.catalog.HasInput {
 		if len(all) > 1 {
 			p.sharedFormatOptions = p.spec.GetSource()
 		}

@@ -32,7 +32,7 @@ func (p *planner) checkUnusedOptions() error {
 		if err := p.checkFormatOptions(userSpec.GetTableOptions()[t.GetName()], f); err != nil {
 			return wrapTableError(t, err)
 		}
-		if !jobspec.HasInput(userSpec) {
+		if !p.catalog.HasInput {
 			shared = append(shared, f)
 		}
 	}

@@ -1,6 +1,7 @@
 package files
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strconv"
@@ -43,6 +44,9 @@ func (in *fileSource) Traits() connector.Traits {
 
 // List implements connector.Source.
 func (in *fileSource) List(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
+	if !jobspec.HasInput(&pb.JobSpec{Source: r.Source}) {
+		return listEmptyRecords(r.Source), nil
+	}
 	if r.Increment != nil && len(r.Source.GetFiles()) > 0 {
 		return in.newSelector(r).list(ctx)
 	}
@@ -52,6 +56,12 @@ func (in *fileSource) List(ctx context.Context, r connector.ListRequest) (*conne
 	}
 	fragments, err := list(ctx, r.Source, r.FileOptions)
 	return &connector.Listing{Fragments: fragments}, err
+}
+
+// listEmptyRecords returns the listing of an empty list of records. By default they count as JSON, because a query may
+// then name any column, whereas lines have only one.
+func listEmptyRecords(src *pb.Source) *connector.Listing {
+	return &connector.Listing{Fragments: source.InlineFragment(0), Format: cmp.Or(src.GetFormat(), pb.Format_FORMAT_JSON)}
 }
 
 // RefineListing implements connector.ListingRefiner. It unpacks archives, and leaves out the files that only describe

@@ -42,6 +42,8 @@ type Catalog struct {
 	Tables []*workpb.Table
 	// Notes are the warnings about the job's queries.
 	Notes []*pb.Note
+	// HasInput is like jobspec.HasInput, but is also true for an empty list of records that the job reads.
+	HasInput bool
 
 	db              sqlsplit.Querier
 	fileTables      []fileTable
@@ -59,7 +61,20 @@ type fileTable struct {
 // Build finds the tables of a job that has passed jobspec.Check. The db argument may be nil if the job has no
 // query. Build returns a *sqlsplit.QueryError for an invalid query.
 func Build(ctx context.Context, db sqlsplit.Querier, spec *pb.JobSpec) (*Catalog, error) {
-	c := newCatalog(db, spec)
+	c, err := build(ctx, db, spec, jobspec.HasInput(spec))
+	if err != nil || !jobspec.MayHaveEmptyRecords(spec) {
+		return c, err
+	}
+
+	// The source's options belong to the empty records if the job reads them, and otherwise to its tables.
+	if _, err := c.FirstStageTables(ctx); errors.Is(err, ErrNoInput) || jobspec.LacksRequiredInput(spec) {
+		return build(ctx, db, spec, true)
+	}
+	return c, nil
+}
+
+func build(ctx context.Context, db sqlsplit.Querier, spec *pb.JobSpec, hasInput bool) (*Catalog, error) {
+	c := newCatalogWithInput(db, spec, hasInput)
 	for _, q := range collectQueryFields(c.Spec.GetStages(), "stages", "") {
 		err := c.resolveFileReferences(ctx, q.sql)
 		if queryErr, ok := errors.AsType[*sqlsplit.QueryError](err); ok && len(jobspec.FlattenedStages(spec)) > 1 {
@@ -77,8 +92,13 @@ func Build(ctx context.Context, db sqlsplit.Querier, spec *pb.JobSpec) (*Catalog
 }
 
 func newCatalog(db sqlsplit.Querier, spec *pb.JobSpec) *Catalog {
+	return newCatalogWithInput(db, spec, jobspec.HasInput(spec))
+}
+
+func newCatalogWithInput(db sqlsplit.Querier, spec *pb.JobSpec, hasInput bool) *Catalog {
 	c := &Catalog{
 		Spec:            proto.CloneOf(spec),
+		HasInput:        hasInput,
 		db:              db,
 		parsedByText:    map[string]*sqlscript.Query{},
 		tableNamesByRef: map[*sqlscript.TableRef]string{},
@@ -209,7 +229,7 @@ func (c *Catalog) addTable(name string, specified *pb.Source) {
 	c.Spec.TableOptions[name] = merged
 
 	src := &pb.Source{}
-	if !jobspec.HasInput(c.Spec) {
+	if !c.HasInput {
 		proto.Merge(src, c.Spec.GetSource())
 	}
 	proto.Merge(src, merged)

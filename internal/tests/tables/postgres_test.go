@@ -235,7 +235,23 @@ func (f postgresFixture) testIncrementalCursor() {
 	}
 
 	f.runPsql("DELETE FROM t WHERE id > 2")
-	run(note.CursorFell, rows...)
+	run(note.NothingNew, rows...) // the sequence shows that the rows were only deleted
+	f.runPsql("SELECT setval('t_id_seq', 2); INSERT INTO t (n) VALUES (7)")
+	for range 2 {
+		f.expectFailure("--if-changed keep", append([]string{"run", "--incremental"}, rows...)...)
+	}
+	run(nil, append(rows, "--if-changed", "keep")...)
+	f.runPsql("INSERT INTO t (n) VALUES (8)")
+	run(nil, rows...)
+	f.expectColumnValues("4,8", "run", "FROM input WHERE n > 5", "rows")
+	f.runPsql("DELETE FROM t; SELECT setval('t_id_seq', 1)")
+	f.expectFailure("--if-changed keep", append([]string{"run", "--incremental"}, rows...)...)
+
+	f.runPsql("INSERT INTO t (n) VALUES (9)")
+	byDayToCopy := append(byDay, f.tableURL("copy&key=id"))
+	f.expectFailure("--if-changed keep", append([]string{"run", "--incremental"}, byDayToCopy...)...)
+	run(nil, append(byDayToCopy, "--if-changed", "keep")...)
+	run(nil, byDayToCopy...)
 	f.runPsql("TRUNCATE t RESTART IDENTITY; INSERT INTO t (n) VALUES (6)")
 	f.expectFailure("is not the table", append([]string{"run", "--incremental"}, rows...)...)
 	run(nil, append(rows, "--overwrite")...)

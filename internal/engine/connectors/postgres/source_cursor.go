@@ -72,7 +72,8 @@ func (in *tableSource) planCursorRange(ctx context.Context, r connector.ListRequ
 }
 
 // adjustCursorRange keeps a cursor's range from moving backwards, and reports whether the range may have new rows. If
-// the range would begin in the future, any row may have changed unseen, so the range gets all rows.
+// the range would begin in the future, any row may have changed unseen, so the range gets all rows. It fails if new rows
+// may lie below the range, unless the user accepts that.
 func (in *tableSource) adjustCursorRange(ctx context.Context, r connector.ListRequest, c *workpb.Cursor) (hasNew bool, _ error) {
 	if c.GetAfter() == "" {
 		// In the first run, only an empty table with a serial cursor is known to have no new rows.
@@ -84,8 +85,12 @@ func (in *tableSource) adjustCursorRange(ctx context.Context, r connector.ListRe
 		r.AddNote(note.CursorAhead.New("name", in.DisplayName(), "column", c.GetColumn(), "value", c.GetAfter()))
 		c.After = ""
 	case pg.CursorDecreased:
-		r.AddNote(note.CursorFell.New("table", in.DisplayName(), "column", c.GetColumn(), "value", c.GetAfter()))
-		c.Until = c.GetAfter()
+		if !r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP) {
+			return false, processor.Fatal("earlier runs have read %s up to %s = %s, but it now has only smaller values, so new rows "+
+				"would be missed: if the database was restored from a backup, choose another output, or rebuild this one with --overwrite; "+
+				"if rows were only deleted, add --if-changed keep once", in.DisplayName(), c.GetColumn(), c.GetAfter())
+		}
+		c.After = c.GetUntil() // continue from the greatest value that is left
 	case pg.CursorUnchanged:
 		c.Until = c.GetAfter()
 	}

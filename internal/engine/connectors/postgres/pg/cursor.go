@@ -116,16 +116,21 @@ func (t *Table) checkSequenceNotBehind(ctx context.Context, cursor *workpb.Curso
 	if !cursor.GetSerial() || cursor.GetUntil() == "" {
 		return nil
 	}
-	var sequence string
-	var isBehind bool
-	err := t.conn.QueryRow(ctx, `
-		SELECT s, coalesce(CASE WHEN has_sequence_privilege(s, 'SELECT, USAGE') THEN pg_sequence_last_value(s::regclass) END < $3::bigint, false)
-		FROM pg_get_serial_sequence($1, $2) s`, t.fromSQL, cursor.GetColumn(), cursor.GetUntil()).Scan(&sequence, &isBehind)
-	if isBehind {
+	sequence, isBehind, err := t.compareSequence(ctx, cursor.GetColumn(), cursor.GetUntil())
+	if isBehind != nil && *isBehind {
 		return processor.Fatal("%s has a row with %s = %s, which its sequence has not reached, so later runs would miss the new rows: "+
 			"run SELECT setval('%s', %[3]s) in PostgreSQL, or choose another column with &cursor=", t.DisplayName(), cursor.GetColumn(), cursor.GetUntil(), sequence)
 	}
 	return err
+}
+
+// compareSequence returns the name of a serial column's sequence, and whether it has yet to reach a value. The answer is
+// nil if the sequence was never used, or if the user may not read it.
+func (t *Table) compareSequence(ctx context.Context, column, value string) (sequence string, isBehind *bool, _ error) {
+	err := t.conn.QueryRow(ctx, `
+		SELECT s, CASE WHEN has_sequence_privilege(s, 'SELECT, USAGE') THEN pg_sequence_last_value(s::regclass) END < $3::bigint
+		FROM pg_get_serial_sequence($1, $2) s`, t.fromSQL, column, value).Scan(&sequence, &isBehind)
+	return sequence, isBehind, err
 }
 
 // chooseCursorColumn returns the cursor column that the URL names. If the URL names none, it returns the table's only
@@ -173,7 +178,7 @@ type CursorTrend string
 const (
 	CursorAdvanced  CursorTrend = "grown"  // the cursor can move on
 	CursorUnchanged CursorTrend = "level"  // the cursor stays
-	CursorDecreased CursorTrend = "fallen" // all values are smaller
+	CursorDecreased CursorTrend = "fallen" // all values are smaller, and new rows may get such values too
 	CursorInFuture  CursorTrend = "ahead"  // the previous value is in the future, because the database's clock or time zone has changed
 )
 
@@ -188,6 +193,20 @@ func (t *Table) QueryCursorTrend(ctx context.Context, cursor *workpb.Cursor) (tr
 			ELSE 'fallen' END`, c.typeMapping.duckDBType, t.fromSQL, quoteIdentifier(c.nameInDatabase))
 	if err := t.conn.QueryRow(ctx, query, cursor.GetAfter(), cursor.GetUntil(), t.maxTimeCursorValue).Scan(&trend); err != nil {
 		return "", t.explainReadError(err)
+	}
+
+	// If the greatest rows are gone, a sequence shows whether they were only deleted, or their values will be used again.
+	if cursor.GetSerial() && (trend == CursorDecreased || cursor.GetUntil() == "") {
+		_, isBehind, err := t.compareSequence(ctx, cursor.GetColumn(), cursor.GetAfter())
+		switch {
+		case err != nil:
+			return "", t.explainReadError(err)
+		case isBehind == nil:
+		case *isBehind:
+			trend = CursorDecreased
+		default:
+			trend = CursorUnchanged
+		}
 	}
 	return trend, nil
 }

@@ -160,18 +160,34 @@ func TestIncremental_DecompressedFileIsChange(t *testing.T) {
 	}
 }
 
-func TestIncremental_WarnsOfSampledAndMisnamedFiles(t *testing.T) {
+// The file is too large for a fingerprint of its middle.
+func TestIncremental_NoticesEditInLargeFile(t *testing.T) {
 	w := newWorkspace(t, map[string]string{"in/large": ""})
 	if err := os.Truncate(filepath.Join(w.dir, "in/large"), 1<<30); err != nil {
 		t.Fatal(err)
 	}
-	args := w.splitArgs("run --incremental --key k --command 'echo {}' in")
-	w.want(w.run("", args...), 0, "in/large\n")
+	const command = "run --incremental --key k --command 'echo {}' in"
 	w.changeFiles("old in/large")
-	w.runAndWantNotes(args, note.SampledFiles)
-	if os.WriteFile(filepath.Join(w.dir, "in/\xff"), nil, 0o600) == nil { // some file systems refuse the name
-		w.runAndWantNotes(args, note.MisnamedFiles)
+	w.want(w.runLine(command), 0, "in/large\n")
+	w.changeFiles("chmod 400 in/large; chmod 600 in/large")
+	w.want(w.runLine(command), 0, "")
+
+	w.changeFiles("printf 9 | dd of=in/large bs=1 seek=300000000 conv=notrunc")
+	for range 2 {
+		w.want(w.runLine(command), 1, "", "1 file that has changed", "--if-changed skip")
 	}
+	w.want(w.runLine(command+" --if-changed skip"), 0, "")
+	w.want(w.runLine(command), 0, "")
+	w.changeFiles("mv in/large in/renamed")
+	w.want(w.runLine(command), 0, "")
+}
+
+func TestIncremental_WarnsOfMisnamedFiles(t *testing.T) {
+	w := newWorkspace(t, map[string]string{"in/a": "a\n"})
+	if os.WriteFile(filepath.Join(w.dir, "in/\xff"), nil, 0o600) != nil {
+		t.Skip("the file system refuses the name")
+	}
+	w.runAndWantNotes(w.splitArgs("run --incremental --key k --command 'echo {}' in"), note.MisnamedFiles)
 }
 
 func TestIncremental_MissingInputIsError(t *testing.T) {

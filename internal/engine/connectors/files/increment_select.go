@@ -330,9 +330,6 @@ func (s *incrementalSelector) warnAboutFileChanges() {
 		s.AddNote(note.RenamedFiles.New("files", note.FormatCount(int64(len(some)), "file"), "old", old, "file", some[0].name()))
 	}
 	s.warnPossibleDuplicates()
-	if some := s.candidatesWhere(func(c *candidateFile) bool { return c.IsMiddleUnverified }); len(some) > 0 {
-		s.AddNote(note.SampledFiles.New("files", note.FormatCountSuchAs(len(some), "large file", "large files"), "file", some[0].name()))
-	}
 	if some := s.candidatesWhere(func(c *candidateFile) bool { return c.action == actionMarkAsRead && c.hasChanged() }); len(some) > 0 {
 		s.AddNote(note.SkippedChanged.New("files", note.FormatCountSuchAs(len(some), "file that has changed", "files that have changed"),
 			"file", some[0].name()))

@@ -95,7 +95,8 @@ const (
 	Unchanged
 	// Grown is a file that begins with the bytes that were read, and has more.
 	Grown
-	// Changed is a file with a known name but different content. No other listed file has the old content.
+	// Changed is a file with a known name whose content differs, or may differ in a part that no fingerprint covers.
+	// No other listed file has the old content.
 	Changed
 )
 
@@ -110,9 +111,6 @@ type Match struct {
 	// WasCompressed means that the file has been compressed since it was read. Kind then describes its decompressed
 	// content.
 	WasCompressed bool
-	// IsMiddleUnverified means that the file counts as unchanged because its start and end are the same as before,
-	// although its time differs. The middle of the file could not be compared.
-	IsMiddleUnverified bool
 	// DuplicateOf is set for a new file that has exactly the content of a missing file. Only the user knows whether the
 	// file is a copy of that one, or has new records that are equal to the old ones.
 	DuplicateOf *bookmarkpb.KnownFile
@@ -257,19 +255,15 @@ func (m *fileMatcher) matchByContent(candidates []candidateMatch) error {
 			continue
 		}
 
-		// If the file was modified and its fingerprint omits the middle, an edit there would go unnoticed.
+		// A file that was written without growing has probably been edited. If its fingerprint omits the middle, the
+		// matching start and end don't show otherwise. However, a rotation may copy a log to another name.
+		kind := c.kind
 		lacksMiddle := MiddleRegionBytes(c.fingerprint.GetBytes()) > 0 && c.fingerprint.GetMiddle() == 0
-		// A rename explains a new ctime.
-		wasMoved := k.GetPath() != f.Path && f.hasSameSizeAndModTime(k)
-		wasTouched := k.GetVersion() != f.Version && !wasMoved
-		mayBeEdited := c.kind == Unchanged && !c.wasCompressed && wasTouched
-		m.recordMatch(c.fileIndex, Match{
-			Kind:               c.kind,
-			KnownFile:          k,
-			WasRenamed:         k.GetPath() != f.Path,
-			WasCompressed:      c.wasCompressed,
-			IsMiddleUnverified: lacksMiddle && mayBeEdited,
-		})
+		wasWritten := k.GetPath() == f.Path && !f.hasSameSizeAndModTime(k)
+		if kind == Unchanged && lacksMiddle && wasWritten && !c.wasCompressed && !m.matchesByContentOnly {
+			kind = Changed
+		}
+		m.recordMatch(c.fileIndex, Match{Kind: kind, KnownFile: k, WasRenamed: k.GetPath() != f.Path, WasCompressed: c.wasCompressed})
 	}
 	return nil
 }

@@ -88,9 +88,6 @@ func formatComparison(known *bookmarkpb.KnownFiles, l Listing) string {
 		if m.DuplicateOf != nil {
 			word += "=" + m.DuplicateOf.GetPath()
 		}
-		if m.IsMiddleUnverified {
-			word += "?"
-		}
 		words = append(words, word)
 	}
 	return strings.Join(words, " ")
@@ -124,12 +121,13 @@ func TestCompare_HonorsListingOptions(t *testing.T) {
 		after  string
 		change func(*bookmarkpb.KnownFiles, *Listing)
 	}{
-		"unchanged?":    {"/v/i | /v/i/a:…y…", func(*bookmarkpb.KnownFiles, *Listing) {}},
-		"changed":       {"/w | /w/i/a:y", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.AcceptsChangedInputs = true }},
-		"unchanged new": {"/w | /w/a:…x… /w/c:z", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.TreatsRenamesAsNew = true }},
-		"new=/v/i/b":    {"/v/i | /v/i/c:z", func(k *bookmarkpb.KnownFiles, _ *Listing) { k.Files[1].Gone = true }},
-		"grown</v/i/b":  {"/v/i | /v/i/c:zz", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.EmptyFilePaths = []string{"/v/i/b"} }},
-		"new new":       {"/v/j | /v/j/a:1 /v/j/b:2", func(k *bookmarkpb.KnownFiles, _ *Listing) { k.Inputs[0].OfFiles = true }},
+		"changed unchanged":    {"/v/i | /v/i/a:…y… /v/i/b:z", func(*bookmarkpb.KnownFiles, *Listing) {}},
+		"new unchanged</v/i/a": {"/v/i | /v/i/a:y /v/i/a.1:…x…", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.Files[1].Version = "copied" }},
+		"changed":              {"/w | /w/i/a:y", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.AcceptsChangedInputs = true }},
+		"unchanged new":        {"/w | /w/a:…x… /w/c:z", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.TreatsRenamesAsNew = true }},
+		"new=/v/i/b":           {"/v/i | /v/i/c:z", func(k *bookmarkpb.KnownFiles, _ *Listing) { k.Files[1].Gone = true }},
+		"grown</v/i/b":         {"/v/i | /v/i/c:zz", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.EmptyFilePaths = []string{"/v/i/b"} }},
+		"new new":              {"/v/j | /v/j/a:1 /v/j/b:2", func(k *bookmarkpb.KnownFiles, _ *Listing) { k.Inputs[0].OfFiles = true }},
 	} {
 		known, l := knownFilesAfterRun(parseListing("/v/i | /v/i/a:…x… /v/i/b:z"), false), parseListing(c.after)
 		c.change(known, &l)

@@ -660,7 +660,7 @@ type Plan struct {
 	// The build of the worker that planned a job with Go functions; empty for other jobs, or if it is unknown.
 	// A worker with another build warns when it runs one of the functions.
 	Build string `protobuf:"bytes,521,opt,name=build,proto3" json:"build,omitempty"`
-	// The folders in which the job names a path; at most 64. The coordinator warns if workers disagree about them.
+	// The folders in which the job names a path; at most 64. The coordinator compares them across workers.
 	DataFolders   []*DataFolder `protobuf:"bytes,560,rep,name=data_folders,json=dataFolders,proto3" json:"data_folders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -933,7 +933,12 @@ type DataFolder struct {
 	// A data root, or the mount point of another file system inside a data root.
 	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
 	// If only one step names the folder: the labels that the step requires in addition to the job's.
-	Labels        map[string]string `protobuf:"bytes,2,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Labels map[string]string `protobuf:"bytes,2,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// A digest of the files that the planner has listed there for the job's input and tables; empty if the folder
+	// holds neither. Identical copies have the same digest.
+	ListingDigest []byte `protobuf:"bytes,3,opt,name=listing_digest,json=listingDigest,proto3" json:"listing_digest,omitempty"`
+	// The job writes its output there or follows files there, so copies of the folder can't replace a shared one.
+	MustBeShared  bool `protobuf:"varint,4,opt,name=must_be_shared,json=mustBeShared,proto3" json:"must_be_shared,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -980,6 +985,20 @@ func (x *DataFolder) GetLabels() map[string]string {
 		return x.Labels
 	}
 	return nil
+}
+
+func (x *DataFolder) GetListingDigest() []byte {
+	if x != nil {
+		return x.ListingDigest
+	}
+	return nil
+}
+
+func (x *DataFolder) GetMustBeShared() bool {
+	if x != nil {
+		return x.MustBeShared
+	}
+	return false
 }
 
 // OutputTable is a Delta or Iceberg table that a job writes to, as its planner has found it.
@@ -1415,11 +1434,13 @@ type Column struct {
 	// The guessed column had no value in the sample, and a query depends on its
 	// type. It is VARCHAR, but a number doesn't fit it.
 	Empty bool `protobuf:"varint,7,opt,name=empty,proto3" json:"empty,omitempty"`
-	// The column is DOUBLE, but some files have it in a type with more digits. A whole
+	// The column is DOUBLE or contains one, but some files have it in a type with more digits. A whole
 	// number that may be rounded is an error.
 	Rounds bool `protobuf:"varint,8,opt,name=rounds,proto3" json:"rounds,omitempty"`
 	// Parquet files have decimals of more than 38 digits in the column, which DuckDB misreads.
 	WideDecimals bool `protobuf:"varint,9,opt,name=wide_decimals,json=wideDecimals,proto3" json:"wide_decimals,omitempty"`
+	// Some files don't store the column, but declare it as a range in pandas' metadata, which DuckDB ignores.
+	RangeIndex bool `protobuf:"varint,10,opt,name=range_index,json=rangeIndex,proto3" json:"range_index,omitempty"`
 	// The sample's decimals, with spaces between them, if they may be version numbers. A value that
 	// equals one of them and is written differently, as 1.10 beside 1.1, doesn't fit the guessed type.
 	Versions string `protobuf:"bytes,20,opt,name=versions,proto3" json:"versions,omitempty"`
@@ -1525,6 +1546,13 @@ func (x *Column) GetRounds() bool {
 func (x *Column) GetWideDecimals() bool {
 	if x != nil {
 		return x.WideDecimals
+	}
+	return false
+}
+
+func (x *Column) GetRangeIndex() bool {
+	if x != nil {
+		return x.RangeIndex
 	}
 	return false
 }
@@ -1780,9 +1808,12 @@ type Fragment struct {
 	Private []byte `protobuf:"bytes,530,opt,name=private,proto3,oneof" json:"private,omitempty"`
 	// Set for a file in an archive. Its path is the archive's, a slash, and the member's name. Its size
 	// counts unpacked bytes, and its time and version are the archive's.
-	Member        *Member `protobuf:"bytes,540,opt,name=member,proto3" json:"member,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Member *Member `protobuf:"bytes,540,opt,name=member,proto3" json:"member,omitempty"`
+	// The columns that may have dates or times which differ in Spark's legacy calendar, because the file uses that
+	// calendar and its statistics don't rule out old values.
+	LegacyCalendarColumns []string `protobuf:"bytes,541,rep,name=legacy_calendar_columns,json=legacyCalendarColumns,proto3" json:"legacy_calendar_columns,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *Fragment) Reset() {
@@ -1944,6 +1975,13 @@ func (x *Fragment) GetPrivate() []byte {
 func (x *Fragment) GetMember() *Member {
 	if x != nil {
 		return x.Member
+	}
+	return nil
+}
+
+func (x *Fragment) GetLegacyCalendarColumns() []string {
+	if x != nil {
+		return x.LegacyCalendarColumns
 	}
 	return nil
 }
@@ -6484,11 +6522,13 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x0epart_extension\x18> \x01(\tR\rpartExtension\x12A\n" +
 	"\foutput_table\x18\x88\x04 \x01(\v2\x1d.millrace.work.v1.OutputTableR\voutputTable\x12\x15\n" +
 	"\x05build\x18\x89\x04 \x01(\tR\x05build\x12@\n" +
-	"\fdata_folders\x18\xb0\x04 \x03(\v2\x1c.millrace.work.v1.DataFolderR\vdataFolders\"\x9d\x01\n" +
+	"\fdata_folders\x18\xb0\x04 \x03(\v2\x1c.millrace.work.v1.DataFolderR\vdataFolders\"\xea\x01\n" +
 	"\n" +
 	"DataFolder\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12@\n" +
-	"\x06labels\x18\x02 \x03(\v2(.millrace.work.v1.DataFolder.LabelsEntryR\x06labels\x1a9\n" +
+	"\x06labels\x18\x02 \x03(\v2(.millrace.work.v1.DataFolder.LabelsEntryR\x06labels\x12%\n" +
+	"\x0elisting_digest\x18\x03 \x01(\fR\rlistingDigest\x12$\n" +
+	"\x0emust_be_shared\x18\x04 \x01(\bR\fmustBeShared\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x96\x02\n" +
@@ -6522,7 +6562,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04unit\x18\x05 \x01(\x0e2\x16.millrace.work.v1.UnitR\x04unit\x12\x16\n" +
 	"\x06layout\x18\x06 \x01(\fR\x06layout\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xbc\x03\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xdd\x03\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x1b\n" +
@@ -6533,7 +6573,10 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05whole\x18\x06 \x01(\bR\x05whole\x12\x14\n" +
 	"\x05empty\x18\a \x01(\bR\x05empty\x12\x16\n" +
 	"\x06rounds\x18\b \x01(\bR\x06rounds\x12#\n" +
-	"\rwide_decimals\x18\t \x01(\bR\fwideDecimals\x12\x1a\n" +
+	"\rwide_decimals\x18\t \x01(\bR\fwideDecimals\x12\x1f\n" +
+	"\vrange_index\x18\n" +
+	" \x01(\bR\n" +
+	"rangeIndex\x12\x1a\n" +
 	"\bversions\x18\x14 \x01(\tR\bversions\x12#\n" +
 	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessed\x12*\n" +
 	"\x04form\x18\x16 \x01(\v2\x16.millrace.work.v1.FormR\x04form\x12\x1c\n" +
@@ -6557,7 +6600,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04head\x18\x01 \x01(\x03R\x04head\x12\x18\n" +
 	"\askipped\x18\x02 \x01(\x03R\askipped\x12\x12\n" +
 	"\x04ends\x18\x03 \x01(\x06R\x04ends\x12\x16\n" +
-	"\x06prefix\x18\x04 \x01(\bR\x06prefix\"\xaf\x05\n" +
+	"\x06prefix\x18\x04 \x01(\bR\x06prefix\"\xe8\x05\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -6579,7 +6622,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\aassumed\x182 \x01(\bR\aassumed\x12/\n" +
 	"\x04lake\x18\xf4\x03 \x01(\v2\x1a.millrace.work.v1.LakeFileR\x04lake\x12\x1e\n" +
 	"\aprivate\x18\x92\x04 \x01(\fH\x00R\aprivate\x88\x01\x01\x121\n" +
-	"\x06member\x18\x9c\x04 \x01(\v2\x18.millrace.work.v1.MemberR\x06memberB\n" +
+	"\x06member\x18\x9c\x04 \x01(\v2\x18.millrace.work.v1.MemberR\x06member\x127\n" +
+	"\x17legacy_calendar_columns\x18\x9d\x04 \x03(\tR\x15legacyCalendarColumnsB\n" +
 	"\n" +
 	"\b_private\"\xe0\x01\n" +
 	"\x06Member\x124\n" +

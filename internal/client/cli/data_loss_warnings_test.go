@@ -133,11 +133,7 @@ func TestWarnings_ReportRoundingInUnifiedSchemas(t *testing.T) {
 		first, second string
 		rounds        bool
 	}{
-		{"[9007199254740993]", "[0.5::DOUBLE]", true},
-		{"[16777217]", "[0.5::FLOAT]", true},
-		{"{a: 1, b: [9007199254740993]}", "{B: [0.5::DOUBLE]}", true},
-		{"MAP {1: 9007199254740993}", "MAP {1: 0.5::DOUBLE}", true},
-		{"[9007199254740993::HUGEINT]", "[0.5::DOUBLE]", true},
+		{"[0.123456789012345678]", "[0.5::DOUBLE]", true},
 		{"[5::DECIMAL(38,0)]", "[0.5]", true},
 		{"0.123456789012345678", "0.5::DOUBLE", true},
 		{"0.25", "0.5::DOUBLE", false},
@@ -193,18 +189,6 @@ func TestIncremental_WarnsOfEditedImport(t *testing.T) {
 	w.runAndWantNoNote(line, note.CodeChanged)
 	w.writeFile("helper.py", "def f(line): return line + line\n")
 	w.runAndWantNotes(w.splitArgs(line), note.CodeChanged)
-}
-
-func TestWarnings_ReportUncommittedSparkStreamFiles(t *testing.T) {
-	skipWithoutSQL(t)
-	w := newWorkspace(t, fileContents{"s/_spark_metadata/0": "v1\n", "s/k=1/part-0.csv": "n\n1\n", "plain/part-0.csv": "n\n1\n"})
-	for _, args := range []string{
-		"'FROM input' s", "'FROM input' s/k=1", "'FROM input' 's/*/*.csv'", `"FROM input, 's/*/*.csv'" plain`,
-		"'FROM input' s --follow --dry-run", "'FROM input' s --incremental -o out/", "--command cat s",
-	} {
-		w.runAndWantNotes(w.splitArgs("run "+args), note.UncommittedFiles)
-	}
-	w.runAndWantNoNote("run 'FROM input' plain", note.UncommittedFiles)
 }
 
 func TestIncremental_WarnsOfChangedColumns(t *testing.T) {

@@ -208,6 +208,8 @@ type Part struct {
 	// FloatColumnNames returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns. It returns no names
 	// if the file can't be read.
 	FloatColumnNames func() []string
+	// LegacyCalendarColumns names the columns of a Parquet file that may have old values in Spark's legacy calendar.
+	LegacyCalendarColumns []string
 
 	// OpenRemoteObject opens a Parquet file in a bucket, on a web server or in an archive. It is nil for other parts.
 	// Package remoteparquet converts such a part to parts that can be read locally, with FetchLocalPath and

@@ -259,7 +259,7 @@ func (c *lakeCache[V]) getOrCompute(table, item [sha256.Size]byte, compute func(
 }
 
 // loadLakeFile reads the footer and the deleted rows of a table's data file. It checks their row counts against the
-// table's log, and warns of Spark's old calendar.
+// table's log.
 func (r *Reader) loadLakeFile(ctx context.Context, f *workpb.Fragment) (*processor.LakehouseFile, error) {
 	fields := r.lakeTable.GetFields()
 	isOutOfRange := func(v *workpb.LakeValue) bool { return int(v.GetColumn()) >= len(fields) }
@@ -306,11 +306,6 @@ func (r *Reader) loadLakeFile(ctx context.Context, f *workpb.Fragment) (*process
 		}
 		return file, file.DeletedRows.SizeBytes(), nil
 	})
-
-	// The note names no file, so that the notes of all batches merge.
-	if err == nil && len(file.LegacyCalendarColumns) > 0 && r.options.OnNote != nil {
-		r.options.OnNote(legacyCalendarFeature.newWarning("files of a Delta or Iceberg table", file.LegacyCalendarColumns))
-	}
 	return file, err
 }
 
@@ -335,6 +330,7 @@ func (r *Reader) resolveLakePart(ctx context.Context, p processor.Part, f *workp
 	if err != nil {
 		return p, err
 	}
+	p.LegacyCalendarColumns = p.Lakehouse.LegacyCalendarColumns
 	p.ResolveLakehouseFile = nil
 	p.SliceRows = nil
 	if p.IsWholeFile {

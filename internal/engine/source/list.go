@@ -39,6 +39,8 @@ import (
 // gives an error that matches ErrUnfinishedCommit. A zip or tar file works as a folder, so a.zip/*.csv names members of
 // a.zip.
 //
+// In the output of a Spark stream, only committed files are listed, unless the source is a single file.
+//
 // An entry without files is an error, unless it is a folder with a _SUCCESS file, which holds an empty result.
 //
 // A file's fragment has a path, a size and a time. An object's fragment also has a version. Sniff fills in the
@@ -130,7 +132,9 @@ func listFilesOnce(ctx context.Context, src *pb.Source, o Options, commits *comm
 	// rather than a folder or a pattern. A file is listed again only if both mentions are explicit.
 	var list []*workpb.Fragment
 	isExplicitByPath := map[string]bool{}
+	namesOnlyOneFile := false
 	add := func(path string, isFile bool, f *workpb.Fragment) {
+		namesOnlyOneFile = isFile && len(src.GetFiles()) == 1
 		wasExplicit, known := isExplicitByPath[path]
 		if len(src.GetFiles()) > 1 { // with a single path or pattern, no file can occur twice
 			isExplicitByPath[path] = wasExplicit || isFile
@@ -175,7 +179,11 @@ func listFilesOnce(ctx context.Context, src *pb.Source, o Options, commits *comm
 		if len(src.GetFiles()) > 1 && !o.IsGrowingInput {
 			warnRepeatedFiles(list, o.OnNote)
 		}
-		if err := o.warnSparkStreamOutput(ctx, list); err != nil {
+	}
+
+	if !namesOnlyOneFile {
+		list, err = o.dropUncommittedSparkFiles(ctx, list, isExplicitByPath)
+		if err != nil {
 			return nil, err
 		}
 	}

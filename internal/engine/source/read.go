@@ -158,6 +158,7 @@ func (r *Reader) withParquetFields(p processor.Part, s *workpb.Split) processor.
 	f := s.GetSource()
 	p.FromRow = s.GetFrom()
 	p.ToRow = min(s.GetTo(), f.GetRecords())
+	p.LegacyCalendarColumns = f.GetLegacyCalendarColumns()
 	p.SliceRows = func(from, to int64) processor.Part {
 		return r.Parts([]*workpb.Split{{Source: f, From: from, To: to}})[0]
 	}

@@ -68,6 +68,10 @@ func (r *Reader) readUnifiedRecords(ctx context.Context, s *workpb.Split, unifie
 					defer b.Release()
 				}
 
+				b = rangeIndexInSchema(b.Schema()).addTo(b, at+first, f.GetRecords())
+				if b, convertErr = r.convertLegacyCalendar(ctx, f, b); convertErr != nil {
+					return false
+				}
 				if b, convertErr = unifier.convert(ctx, b); convertErr != nil {
 					return false
 				}
@@ -150,9 +154,13 @@ func openParquet(in *io.SectionReader) (*file.Reader, metadata.KeyValueMetadata,
 
 // readParquetRows implements Reader.readSplitRows for a Parquet file.
 func readParquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
-	pf, _, err := openParquet(newSectionReader(in, s.GetSource().GetSizeBytes()))
+	pf, recorded, err := openParquet(newSectionReader(in, s.GetSource().GetSizeBytes()))
 	if err != nil {
 		return err
+	}
+	var index *rangeIndex
+	if pandas := recorded.FindValue(pandasMetadataKey); pandas != nil && s.GetSource().GetLake() == nil {
+		index = parseRangeIndex(*pandas)
 	}
 
 	var groups []int    // the row groups that overlap the split
@@ -203,7 +211,7 @@ func readParquetRows(ctx context.Context, in File, s *workpb.Split, yield func(i
 		for i, column := range b.Columns() {
 			columns[i] = array.MakeFromData(repairListOffsets(column.Data()))
 		}
-		if !yield(at, array.NewRecordBatch(b.Schema(), columns, b.NumRows())) {
+		if !yield(at, index.addTo(array.NewRecordBatch(b.Schema(), columns, b.NumRows()), at, pf.NumRows())) {
 			break
 		}
 		at += b.NumRows()

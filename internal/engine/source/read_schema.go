@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -12,7 +11,6 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/extensions"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -63,24 +61,6 @@ func (u *schemaUnifier) convert(ctx context.Context, b arrow.RecordBatch) (arrow
 		defer columns[i].Release()
 	}
 	return array.NewRecordBatch(u.outputSchema, columns, b.NumRows()), nil
-}
-
-// castWithoutRounding is like format.Cast, but fails if a DOUBLE may have rounded a large number. Arrow checks this
-// only for its own integers, and not for decimals or for the integers that it carries as decimals or text.
-func castWithoutRounding(ctx context.Context, col arrow.Array, from arrow.Field, to arrow.DataType) (arrow.Array, error) {
-	cast, err := format.Cast(ctx, col, to)
-	doubles, isDouble := cast.(*array.Float64)
-	if err != nil || !isDouble || arrow.IsInteger(from.Type.ID()) || !sqltype.CastMayRound("DOUBLE", format.FieldSQLType(from)) {
-		return cast, err
-	}
-
-	for row, value := range doubles.Float64Values() {
-		if math.Abs(value) >= sqltype.MaxExactDoubleInteger && doubles.IsValid(row) {
-			cast.Release()
-			return nil, fmt.Errorf("DOUBLE may round its value %s: %s", format.NewTextAppender(col)(nil, row), incompatibleTypesAdvice)
-		}
-	}
-	return cast, nil
 }
 
 // mapInputColumns locates the plan's columns in a file's schema. One DuckDB type can correspond to several Arrow types.

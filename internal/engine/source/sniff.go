@@ -161,8 +161,7 @@ type fileTraits struct {
 	unparsableErr      error     // see SniffResult.UnparsableErr
 	unsupportedArchive *UnsupportedArchive
 
-	legacyCalendarColumns []string // the columns whose values may differ in Spark's old calendar
-	pandasRangeIndexes    []string // see findPandasRangeIndexes
+	rangeIndex *rangeIndex // nil unless pandas' metadata declares one
 
 	columnRanges []columnRange // see SniffResult.ColumnMinMax
 	avroSchema   string        // empty for other formats

@@ -82,7 +82,22 @@ func ignoredFeatureWarnings(t *testing.T, contents ...string) (named string) {
 	return named
 }
 
-func TestIgnoredFeatures_WarnOnSparkLegacyCalendar(t *testing.T) {
+// legacyCalendarColumnsByFile returns the columns that planning marks in files with the given contents.
+func legacyCalendarColumnsByFile(t *testing.T, contents ...string) string {
+	t.Helper()
+	src := &pb.Source{}
+	for i, content := range contents {
+		src.Files = append(src.Files, writeFile(t, filepath.Join(t.TempDir(), fmt.Sprint(i)), content))
+	}
+	fragments, _ := mustListAndSniff(t, src)
+	var columns [][]string
+	for _, f := range fragments {
+		columns = append(columns, f.GetLegacyCalendarColumns())
+	}
+	return fmt.Sprint(columns)
+}
+
+func TestLegacyCalendar_MarksColumnsThatMayBeOld(t *testing.T) {
 	type keys = map[string]string
 	types := arrow.FixedWidthTypes
 	legacy := keys{sparkVersion: "3.5.1", legacyDateTime: ""}
@@ -90,7 +105,7 @@ func TestIgnoredFeatures_WarnOnSparkLegacyCalendar(t *testing.T) {
 		declared keys
 		typ      arrow.DataType
 		values   string
-		warns    bool
+		isMarked bool
 	}{
 		{legacy, types.Date32, `["2020-01-01", "1582-10-14", null]`, true},
 		{legacy, types.Date32, `["2020-01-01", "1582-10-15", null]`, false},
@@ -110,24 +125,23 @@ func TestIgnoredFeatures_WarnOnSparkLegacyCalendar(t *testing.T) {
 		{keys{"org.apache.spark.sql.parquet.row.metadata": "{}"}, types.Date32, `["0001-01-01"]`, true},
 		{nil, types.Date32, `["0001-01-01"]`, false},
 	} {
-		if got := ignoredFeatureWarnings(t, buildParquet(t, c.declared, c.typ, c.values)); (got == "1 file, 0: v") != c.warns {
+		if got := legacyCalendarColumnsByFile(t, buildParquet(t, c.declared, c.typ, c.values)); (got == "[[v]]") != c.isMarked {
 			t.Errorf("%v, %s, %s: got %q", c.declared, c.typ, c.values, got)
 		}
 	}
 	// The files have one schema, and differ only in their statistics.
 	young := buildParquet(t, legacy, types.Date32, `["2020-01-01"]`)
 	unknown := buildParquet(t, legacy, types.Date32, `["2020-01-01"]`, parquet.WithStats(false))
-	if got := ignoredFeatureWarnings(t, young, unknown, young, unknown); got != "2 files, such as 1: v" {
+	if got := legacyCalendarColumnsByFile(t, young, unknown, young, unknown); got != "[[] [v] [] [v]]" {
 		t.Errorf("without statistics: got %q", got)
 	}
 	const fields = `{"name":"n","type":"int"},{"name":"d","type":["null",{"type":"int","logicalType":"date"}]}`
-	if got := ignoredFeatureWarnings(t, buildEmptyAvro(t, fields, nil), buildEmptyAvro(t, fields, map[string][]byte{sparkVersion: []byte("2.4.8")})); got != "1 file, 1: d" {
+	if got := legacyCalendarColumnsByFile(t, buildEmptyAvro(t, fields, nil), buildEmptyAvro(t, fields, map[string][]byte{sparkVersion: []byte("2.4.8")})); got != "[[] [d]]" {
 		t.Errorf("Avro: got %q", got)
 	}
 }
 
-// Each job warns, although the process reads the footer only once.
-func TestIgnoredFeatures_WarnEachJobOnLakeTable(t *testing.T) {
+func TestLegacyCalendar_ConvertsDatesOfLakeTable(t *testing.T) {
 	content := buildParquet(t, map[string]string{legacyDateTime: ""}, arrow.FixedWidthTypes.Date32, `["0001-01-01"]`)
 	f := &workpb.Fragment{Path: writeFile(t, filepath.Join(t.TempDir(), "a"), content), SizeBytes: int64(len(content)), Lake: &workpb.LakeFile{Rows: 1}}
 	SetRowCount(f, 1)
@@ -135,12 +149,17 @@ func TestIgnoredFeatures_WarnEachJobOnLakeTable(t *testing.T) {
 		Format: pb.Format_FORMAT_PARQUET, Columns: []*workpb.Column{{Name: "born", Type: "DATE"}},
 		LakeSchema: &workpb.LakeSchema{Fields: []*workpb.LakeField{{Name: "born", Type: "DATE", Stored: []string{"v"}}}},
 	}
-	for range 2 {
-		var got *pb.Note
-		r := NewReader(&pb.Source{}, plan, Options{OnNote: func(n *pb.Note) { got = n }})
-		if _, err := r.Parts(wholeFileSplits([]*workpb.Fragment{f}))[0].ResolveLakehouseFile(t.Context()); err != nil || got.GetValues()["columns"] != "born" {
-			t.Errorf("got %v, %v", got, err)
-		}
+	part := NewReader(&pb.Source{}, plan, Options{}).Parts(wholeFileSplits([]*workpb.Fragment{f}))[0]
+	if got := must.Get(part.ResolveLakehouseFile(t.Context())).LegacyCalendarColumns; fmt.Sprint(got) != "[born]" {
+		t.Errorf("the part marks %v", got)
+	}
+	var dates string
+	for b, err := range part.Records(t.Context()) {
+		must.OK(t, err)
+		dates += b.Column(0).ValueStr(0)
+	}
+	if dates != "0001-01-03" { // the Julian name of the stored day
+		t.Errorf("got %q", dates)
 	}
 }
 
@@ -202,20 +221,6 @@ func TestParquet_ReportsBool8AsLossy(t *testing.T) {
 	_, sniffed := mustListAndSniff(t, fileSource(writeFile(t, filepath.Join(t.TempDir(), "a"), file.String())))
 	if lost := sniffed.FileSchemas[0].DataLossOnRead["v"]; !strings.Contains(lost, "bool8") {
 		t.Errorf("got %q", lost)
-	}
-}
-
-func TestIgnoredFeatures_WarnOnPandasRangeIndex(t *testing.T) {
-	for index, want := range map[string]string{
-		`{"kind": "range", "name": "id", "start": 1, "stop": 2, "step": 1}`: "1 file, 0: id",
-		`{"kind": "range", "name": null, "start": 0, "stop": 1, "step": 1}`: "",
-		`{"kind": "range", "name": "v", "start": 1, "stop": 2, "step": 1}`:  "",
-		`"v"`: "",
-	} {
-		declared := map[string]string{"pandas": `{"index_columns": [` + index + `]}`}
-		if got := ignoredFeatureWarnings(t, buildParquet(t, declared, arrow.PrimitiveTypes.Int64, "[1]")); got != want {
-			t.Errorf("%s: got %q, want %q", index, got, want)
-		}
 	}
 }
 

@@ -105,6 +105,7 @@ func (s *sniffer) readFileSchemas() error {
 		if err := recoverDecoderPanic(new(false), func() (err error) { schemas[i], err = read(in, i); return err }); err != nil {
 			return cmp.Or(checkUnchanged(in, f), InputErrorf("%s: can't be read as %s: %w", f.GetPath(), formats.Lookup(s.Format).DisplayName, err))
 		}
+		schemas[i] = s.withRangeIndexColumn(i, schemas[i])
 		return nil
 	})
 	if err != nil {
@@ -308,13 +309,12 @@ func (s *sniffer) readRemoteParquetSchema(in File, i int, footer *remoteparquet.
 func (s *sniffer) recordParquetTraits(
 	in File, i int, stored *schema.Schema, recorded metadata.KeyValueMetadata, summary remoteparquet.FooterSummary,
 ) error {
-	s.fileTraits[i].legacyCalendarColumns = findLegacyCalendarColumns(stored, recorded, summary)
+	s.fragments[i].LegacyCalendarColumns = findLegacyCalendarColumns(stored, recorded, summary)
 	if len(s.fragments) <= protocol.MaxInlineFiles {
 		s.fileTraits[i].columnRanges = integerColumnRanges(stored, summary)
 	}
-	if pandas := recorded.FindValue("pandas"); pandas != nil {
-		isStored := func(name string) bool { return stored.Root().FieldIndexByName(name) >= 0 }
-		s.fileTraits[i].pandasRangeIndexes = findPandasRangeIndexes(*pandas, isStored)
+	if pandas := recorded.FindValue(pandasMetadataKey); pandas != nil {
+		s.fileTraits[i].rangeIndex = parseRangeIndex(*pandas)
 	}
 	return format.CheckNotConcatenated(in, summary.UnreferencedBytes(), formats.Lookup(s.Format).MagicBytes)
 }
@@ -456,7 +456,7 @@ func (s *sniffer) readSchemaWithCodec(in File, i int) (*FileSchema, error) {
 		}
 		defer in.Close()
 		defer r.Release()
-		return s.internArrowSchema(i, r.Schema()), nil
+		return s.internArrowSchema(i, r.Schema()), countRowsForRangeIndex(f, r)
 	}
 
 	blocks, err := format.LookupCodec(s.Format).OpenBlocks(newSectionReader(in, f.GetSizeBytes()))
@@ -478,6 +478,8 @@ func (s *sniffer) readSchemaWithCodec(in File, i int) (*FileSchema, error) {
 
 func (s *sniffer) internArrowSchema(i int, schema *arrow.Schema) *FileSchema {
 	s.fileTraits[i].recordIgnoredFeatures(schema)
+	s.fileTraits[i].rangeIndex = rangeIndexInSchema(schema)
+	s.fragments[i].LegacyCalendarColumns = findLegacyCalendarFields(schema)
 	return s.internSchema(fmt.Sprint(toDuckDBColumns(schema)), s.newFileSchema(schema, schema, schema.Metadata().Keys()))
 }
 

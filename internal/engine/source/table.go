@@ -60,7 +60,7 @@ func tableFragments(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.
 }
 
 // listCurrentTableFiles returns the files that a table has now. A stream calls it for each batch, so to stay cheap it
-// avoids opening text and Parquet files.
+// avoids opening text files, and Parquet files that are as planned.
 func listCurrentTableFiles(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment, error) {
 	o.FlagForbiddingArchives = "--follow"
 	fragments, err := List(ctx, t.GetSource(), o)
@@ -71,6 +71,10 @@ func listCurrentTableFiles(ctx context.Context, t *workpb.Table, o Options) ([]*
 	if f := t.GetFiles().GetFormat(); formats.Lookup(f).IsDecodedToArrow() {
 		_, err = Sniff(ctx, &pb.Source{Format: f}, fragments, o)
 		return fragments, err
+	}
+
+	if t.GetFiles().GetFormat() == pb.Format_FORMAT_PARQUET {
+		o.markLegacyCalendarColumns(ctx, fragments, t.GetFiles().GetFragments())
 	}
 
 	// For other formats, take the compression from the options, the plan or the name, in that order.

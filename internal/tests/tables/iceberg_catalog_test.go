@@ -245,19 +245,17 @@ func TestIceberg_ResolvesHintsBranchesAndTags(t *testing.T) {
 
 	const stale = "may be missing"
 	hint("i", 1)
-	if log := u.expectRunOutput("n\n0\n", "FROM input", "i"); !strings.Contains(log, stale) || !strings.Contains(log, version("i", 5)) {
-		t.Errorf("a stale hint gives %s", log)
-	}
+	u.expectFailure(version("i", 5)+" "+stale, "run", "FROM input", "i")
 
-	// An incremental job follows a branch, and warns also when it finds nothing new.
-	hint("i", 4)
+	// An incremental job follows a branch, and fails also if the hinted version has nothing new.
 	follow := []string{"--incremental", "--key", "k", "FROM input", "i?branch=audit"}
+	hint("i", 4)
+	must.OK(u, os.Rename(version("i", 5), u.path("later")))
 	u.expectRunOutput("n\n0\n", follow...)
-	u.expectWarning(stale, append([]string{"run"}, follow...)...)
+	must.OK(u, os.Rename(u.path("later"), u.path("i/metadata/00005-a.metadata.json")))
+	u.expectFailure(stale, append([]string{"run"}, follow...)...)
 	hint("i", 5)
-	if log := u.expectRunOutput("n\n7\n", follow...); strings.Contains(log, stale) {
-		t.Errorf("a current hint gives %s", log)
-	}
+	u.expectRunOutput("n\n7\n", follow...)
 	u.expectRunOutput("n\n0\n", "FROM 'i?tag=v1'")
 	u.expectFailure("?branch=NAME or ?tag=NAME", "run", "FROM 'i' AT (VERSION => 'audit')")
 

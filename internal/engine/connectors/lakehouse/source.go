@@ -76,26 +76,6 @@ func (src *tableSource) Folders(ctx context.Context) ([]string, error) {
 
 // List implements connector.Source. It opens no data file.
 func (src *tableSource) List(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
-	l, err := src.listForRequest(ctx, r)
-	if err != nil {
-		return nil, err
-	}
-	return l, src.warnIfVersionHintStale(ctx, r)
-}
-
-// warnIfVersionHintStale warns if a version hint has chosen the snapshot, and the table has newer versions.
-func (src *tableSource) warnIfVersionHintStale(ctx context.Context, r connector.ListRequest) error {
-	if src.snapshot.HintedMetadataPath == "" {
-		return nil
-	}
-	newer, err := iceberg.FindNewerMetadataFile(ctx, lake.NewStorage(src.dataRoots), src.snapshot.HintedMetadataPath)
-	if newer != "" {
-		r.AddNote(note.StaleHint.New("name", src.Name, "hinted", location.Base(src.snapshot.HintedMetadataPath), "newer", newer))
-	}
-	return source.WrapTableAccessError(err)
-}
-
-func (src *tableSource) listForRequest(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
 	switch {
 	case r.Increment == nil:
 		return src.listAllFiles(ctx, r)
@@ -103,6 +83,23 @@ func (src *tableSource) listForRequest(ctx context.Context, r connector.ListRequ
 		return src.relistPlannedAppends(ctx, r)
 	}
 	return src.listAppendedFiles(ctx, r)
+}
+
+// checkVersionHintCurrent fails if a version hint has chosen the snapshot, and the table has newer metadata. A snapshot
+// that the job selects by its ID is the same in all metadata files.
+func (src *tableSource) checkVersionHintCurrent(ctx context.Context, s *lake.Snapshot) error {
+	isID := func(p location.TableParam) bool { return p.Name == location.VersionParam }
+	if s.HintedMetadataPath == "" || slices.ContainsFunc(src.SnapshotSelectors, isID) {
+		return nil
+	}
+
+	newer, err := iceberg.FindUnhintedMetadataFile(ctx, lake.NewStorage(src.dataRoots), s.HintedMetadataPath)
+	if newer == "" {
+		return source.WrapTableAccessError(err)
+	}
+	return processor.Fatal("the version hint of %s points to %s, so rows of the newer %s may be missing: read the table through its "+
+		"catalog, or specify the newer file instead of the folder; if that file is from a failed commit, specify %s",
+		src.Name, location.Base(s.HintedMetadataPath), newer, s.HintedMetadataPath)
 }
 
 // loadSnapshotOnce sets src.snapshot to the pinned version, or else to the version that the source selects.
@@ -124,6 +121,8 @@ func (src *tableSource) loadSnapshotOnce(ctx context.Context, zone string, pinne
 				return err
 			}
 		}
+	} else if err := src.checkVersionHintCurrent(ctx, s); err != nil {
+		return err
 	}
 	src.snapshot = s
 	return nil

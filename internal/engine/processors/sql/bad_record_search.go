@@ -45,7 +45,7 @@ func (r *queryRun) locateBadRecord(ctx context.Context, err error) error {
 	}
 	defer r.remoteParquetFiles.RetainExcerpts()
 
-	if isRemote(r.in) && !r.needsGoParquetReader() {
+	if isRemote(r.in) && !r.needsGoParquetReader(r.in) {
 		s.bisectRemoteParquet(ctx)
 	}
 	searchErr := s.withInstanceAndTables(ctx, instanceRequirements{}, func(i *instance) error { return s.scanForFailingBatch(ctx, i) })

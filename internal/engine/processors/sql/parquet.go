@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -28,7 +29,7 @@ func (r *queryRun) runOverParquet(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if r.needsGoParquetReader() || hasFileDuckDBCannotRead(resolved) {
+	if r.needsGoParquetReader(resolved) || hasFileDuckDBCannotRead(resolved) {
 		return r.runOverArrow(ctx)
 	}
 
@@ -81,19 +82,35 @@ func (r *queryRun) shouldTrackProgress() bool {
 }
 
 // needsGoParquetReader reports whether Millrace must read the batch's Parquet files itself, because DuckDB can't.
-func (r *queryRun) needsGoParquetReader() bool {
+func (r *queryRun) needsGoParquetReader(resolved processor.Input) bool {
 	// Selecting a range of rows needs DuckDB's row number, which a file's own column of the same name would hide.
 	isSplit := slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.IsWholeFile })
 	hidesRowNumber := format.FindColumn(r.in.Columns, rowNumberColumn) != nil
-	misreadsColumn := hasWideDecimals(r.in, r.inputColumns)
+	misreadsColumn := hasColumnDuckDBMisreads(resolved, r.inputColumns)
 	return isSplit && hidesRowNumber || misreadsColumn || slices.ContainsFunc(r.inputColumns, r.tensorStash.holdsColumn)
 }
 
-// hasWideDecimals reports whether DuckDB would misread one of the wanted columns of Parquet files.
-func hasWideDecimals(in processor.Input, wanted []*workpb.Column) bool {
+// hasColumnDuckDBMisreads reports whether DuckDB would misread one of the wanted columns of Parquet files, in a way that
+// parquetScanSQL can neither correct nor detect.
+func hasColumnDuckDBMisreads(in processor.Input, wanted []*workpb.Column) bool {
 	return slices.ContainsFunc(in.Columns, func(c *workpb.Column) bool {
-		return c.GetWideDecimals() && format.FindColumn(wanted, c.GetName()) != nil
+		isTime := c.GetType() == "DATE" || strings.HasPrefix(c.GetType(), "TIMESTAMP") && !strings.HasSuffix(c.GetType(), "]")
+		hasNestedLegacyTimes := !isTime && slices.Contains(legacyCalendarByPart(in.Parts, c), "true")
+		hasNestedRounding := c.GetRounds() && c.GetType() != "DOUBLE"
+		isMisread := c.GetWideDecimals() || c.GetRangeIndex() || hasNestedRounding || hasNestedLegacyTimes
+		return isMisread && format.FindColumn(wanted, c.GetName()) != nil
 	})
+}
+
+// legacyCalendarByPart returns a SQL boolean for each part, which says whether the part may have old values of a column
+// in Spark's legacy calendar.
+func legacyCalendarByPart(parts []processor.Part, c *workpb.Column) []string {
+	isColumn := func(name string) bool { return sqlname.Equal(name, c.GetName()) }
+	flags := make([]string, len(parts))
+	for i := range parts {
+		flags[i] = strconv.FormatBool(slices.ContainsFunc(parts[i].LegacyCalendarColumns, isColumn))
+	}
+	return flags
 }
 
 // rowNumberColumn is DuckDB's name for the number of a row in its file.
@@ -183,6 +200,9 @@ func parquetScanSQL(in processor.Input, columns []*workpb.Column, parts []proces
 		}
 		if format.FindColumn(in.Columns, c.GetName()).GetRounds() {
 			value = doubleRoundingCheckSQL(c.GetName(), floats(), file)
+		}
+		if isLegacy := legacyCalendarByPart(parts, c); slices.Contains(isLegacy, "true") {
+			value = source.LegacyCalendarSQL(c, value, perFileValueSQL(isLegacy, file))
 		}
 		list = append(list, fmt.Sprintf("CAST(%s AS %s) AS %s", value, c.GetType(), duckdb.QuoteName(c.GetName())))
 	}

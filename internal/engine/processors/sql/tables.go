@@ -245,7 +245,7 @@ func (r *queryRun) prepareTableScan(ctx context.Context, i *instance, t *queryTa
 		return "", err
 	}
 
-	needsOwnReader := hasFileDuckDBCannotRead(resolved) || hasWideDecimals(t.input, columns) ||
+	needsOwnReader := hasFileDuckDBCannotRead(resolved) || hasColumnDuckDBMisreads(resolved, columns) ||
 		slices.ContainsFunc(t.GetColumns(), r.tensorStash.holdsColumn)
 	if t.input.Format == pb.Format_FORMAT_PARQUET && len(t.input.Parts) > 0 && !needsOwnReader {
 		// A loaded table is fetched completely, because other steps may use it too.

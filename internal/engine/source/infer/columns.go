@@ -124,6 +124,9 @@ func (in *Input) unifyFileSchemas(ctx context.Context) error {
 		if c.GetWideDecimals() {
 			unified.WideDecimals = true
 		}
+		if c.GetRangeIndex() {
+			unified.RangeIndex = true
+		}
 		if fileType != sql.NullType {
 			in.adjustTypeToAvoidRounding(unified, c)
 		}
@@ -138,6 +141,9 @@ func (in *Input) adjustTypeToAvoidRounding(unified, fileColumn *workpb.Column) {
 	if unified.GetType() == "FLOAT" && fileType != "FLOAT" {
 		unified.Type = "DOUBLE"
 	}
+	if castMayRound(fileType, unified.GetType()) {
+		unified.Type = floatOrQuotedPattern.ReplaceAllStringFunc(unified.GetType(), widenFloat) // inside a list or a struct
+	}
 	if !castMayRound(fileType, unified.GetType()) {
 		return
 	}
@@ -150,16 +156,26 @@ func (in *Input) adjustTypeToAvoidRounding(unified, fileColumn *workpb.Column) {
 		return
 	}
 
-	if unified.GetType() == "DOUBLE" {
+	if strings.Contains(unified.GetType(), "DOUBLE") {
 		unified.Rounds = true
 	}
-	// Warn about the other cases now, because the reader detects only the rounding of large numbers in flat
-	// columns.
-	hasLongFractions := scale > 0 && digits > sqltype.DoubleExactDigits
+	// Warn about the other cases now, because the reader detects only the rounding of large numbers.
+	hasNestedDecimals := !isDecimal && strings.Contains(fileType, "DECIMAL(")
+	hasLongFractions := scale > 0 && digits > sqltype.DoubleExactDigits || hasNestedDecimals
 	if hasLongFractions || !unified.GetRounds() {
 		in.FileOptions.OnNote(note.ChangedOnRead.New("column", fileColumn.GetName(),
 			"change", fmt.Sprintf("is %.200s in some files, and is read as %.200s, which rounds numbers with many digits", fileType, unified.GetType())))
 	}
+}
+
+// floatOrQuotedPattern matches the type FLOAT. It also matches the quoted names in a type, which may contain that word.
+var floatOrQuotedPattern = regexp.MustCompile(`"[^"]*"|'[^']*'|\bFLOAT\b`)
+
+func widenFloat(word string) string {
+	if word == "FLOAT" {
+		return "DOUBLE"
+	}
+	return word
 }
 
 // castMayRound reports whether a cast may round numbers, at any depth. It matches the fields of structs by name.
@@ -199,6 +215,11 @@ func (in *Input) readParquetColumns(ctx context.Context) ([]*workpb.Column, erro
 	columns, err := in.sqlPlanner.DescribeParquet(ctx, in.sniffResult.FileSchemas, in.sniffResult.HasMixedSchemas)
 	for _, c := range columns {
 		c.Type = cmp.Or(in.TypeFromFileMetadata(func(s *source.FileSchema) string { return s.AnnotatedTypes[c.GetName()] }), c.GetType())
+	}
+	for _, c := range in.sniffResult.Columns {
+		if c.GetRangeIndex() && format.FindColumn(columns, c.GetName()) == nil { // DuckDB sees only stored columns
+			columns = append(columns, c)
+		}
 	}
 	return columns, cmp.Or(err, in.checkUniqueNames(columns))
 }

@@ -241,6 +241,8 @@ func (b *BatchFetcher) fetchBlock(ctx context.Context, p remotePart, block []enc
 		CheckUnchanged:    func() error { return nil },
 		FloatColumnNames:  e.floatColumnNames,
 		Lakehouse:         e.renumberDeletedRows(p.Lakehouse),
+
+		LegacyCalendarColumns: p.LegacyCalendarColumns,
 	}}, nil
 }
 
@@ -258,7 +260,11 @@ func (e *excerpt) ensureDownloaded(ctx context.Context, p remotePart, block []en
 		return nil
 	}
 
-	layout, err := p.footer.planExcerpt(block, toPhysicalSelection(e.selection, p.Lakehouse))
+	selection := e.selection
+	if selection != nil && len(p.LegacyCalendarColumns) > 0 { // the statistics describe the dates before their conversion
+		selection = &workpb.Selection{Columns: selection.GetColumns()}
+	}
+	layout, err := p.footer.planExcerpt(block, toPhysicalSelection(selection, p.Lakehouse))
 	if err != nil {
 		return p.footer.invalidFileError(err)
 	}

@@ -40,7 +40,7 @@ func TestFindNewerMetadataFile(t *testing.T) {
 			}
 			must.OK(t, errors.Join(os.WriteFile(path, nil, 0o600), os.Chtimes(path, time.Time{}, time.Unix(int64(i+1)*100, 0))))
 		}
-		newer := must.Get(FindNewerMetadataFile(t.Context(), lake.NewStorage(nil), hinted))
+		newer := must.Get(findNewerMetadataFile(t.Context(), lake.NewStorage(nil), hinted))
 		if got := strings.TrimSuffix(strings.TrimPrefix(newer, folder+"/"), metadataSuffix); got != want {
 			t.Errorf("%s: got %q, want %q", files, got, want)
 		}
@@ -53,7 +53,7 @@ func TestVersionHint_IsStaleAfterTableIsRecreated(t *testing.T) {
 		return fmt.Appendf(nil, `{"format-version":2,"location":"/t","table-uuid":%q,"last-updated-ms":%d}`, table, updated)
 	}
 	for content, want := range map[string]string{string(file("new", 6)): lower, string(file("older", 4)): "", string(file("own", 6)): "", "{": ""} {
-		if got := must.Get(FindNewerMetadataFile(t.Context(), memoryStorage{hinted: file("own", 5), lower: []byte(content)}, hinted)); got != want {
+		if got := must.Get(findNewerMetadataFile(t.Context(), memoryStorage{hinted: file("own", 5), lower: []byte(content)}, hinted)); got != want {
 			t.Errorf("beside %s: got %q, want %q", content, got, want)
 		}
 	}

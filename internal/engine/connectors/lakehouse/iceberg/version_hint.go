@@ -14,15 +14,29 @@ import (
 
 // This file detects a stale version hint. A table in a folder is read at the metadata file that version-hint.text
 // names, but a writer that commits through a catalog doesn't update the hint. The job would then silently read old
-// rows, so the source looks for a newer metadata file, and warns if there is one.
+// rows, so the source looks for a newer metadata file, and fails if there is one.
 
 // metadataVersionPattern matches the two ways to number metadata files: v3.metadata.json without a catalog, and
 // 00003-UUID.metadata.json with one.
 var metadataVersionPattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(v?)([0-9]{1,18})[-.]`) })
 
-// FindNewerMetadataFile returns the path of the newest metadata file beside the given one, or "" if none is newer than
+// FindUnhintedMetadataFile is like findNewerMetadataFile, for the file to which a table's version hint has led. It
+// returns "" if the hint leads to another file by now, because a writer that maintains the hint has just committed.
+func FindUnhintedMetadataFile(ctx context.Context, storage lake.Storage, hinted string) (string, error) {
+	newer, err := findNewerMetadataFile(ctx, storage, hinted)
+	if newer == "" {
+		return "", err
+	}
+	current, err := loadFromVersionHint(ctx, storage, location.Dir(location.Dir(hinted)))
+	if err != nil || current.hintedMetadataPath != hinted {
+		return "", err
+	}
+	return newer, nil
+}
+
+// findNewerMetadataFile returns the path of the newest metadata file beside the given one, or "" if none is newer than
 // that one. The newer file may belong to a failed commit, so only the user can decide to read it.
-func FindNewerMetadataFile(ctx context.Context, storage lake.Storage, path string) (string, error) {
+func findNewerMetadataFile(ctx context.Context, storage lake.Storage, path string) (string, error) {
 	var others []lake.DirEntry
 	var hinted lake.DirEntry
 	for entry, err := range storage.List(ctx, location.Dir(path), "") {

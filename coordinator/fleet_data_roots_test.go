@@ -9,7 +9,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -27,14 +26,6 @@ func (w *testCoordinator) attachWithFolder(name, identity string, change ...func
 	return f
 }
 
-// planJobInFolder submits a job of one batch, and plans it. The worker has no credit afterwards.
-func (f *fakeWorker) planJobInFolder(folder *workpb.DataFolder, change ...func(*pb.JobSpec)) (id string) {
-	id = must.Get(f.client.Submit(f.ctx, newSpec(change...), "")).GetId()
-	f.sendCredit(1)
-	f.reportPlan(planInFolder(folder))
-	return id
-}
-
 func planInFolder(folder *workpb.DataFolder) *workpb.Plan {
 	p := newPlan(1)
 	p.DataFolders = []*workpb.DataFolder{folder}
@@ -47,7 +38,7 @@ func (w *testCoordinator) wantWarnings(id string, kind *note.Kind, want string) 
 	var got []string
 	for _, n := range must.Get(w.client.Get(w.ctx, id)).GetNotes() {
 		if kind.Is(n) {
-			got = append(got, strings.TrimSpace(n.Values["hosts"]+n.Values["host"]+" "+n.Values["other"]))
+			got = append(got, strings.TrimSpace(n.Values["host"]+" "+n.Values["other"]))
 		}
 	}
 	if strings.Join(got, "; ") != want {
@@ -55,40 +46,65 @@ func (w *testCoordinator) wantWarnings(id string, kind *note.Kind, want string) 
 	}
 }
 
-func TestDataRoots_JobWarnsOfDifferentFolders(t *testing.T) {
-	onlyN1 := map[string]string{"name": "n1"}
+// planWithListing plans a job whose input is in /data, and has the given digest on this worker.
+func (f *fakeWorker) planWithListing(digest string) {
+	f.sendCredit(1)
+	f.reportPlan(planInFolder(&workpb.DataFolder{Path: "/data", ListingDigest: []byte(digest)}))
+}
+
+// wantFailureNaming checks that a job fails, and that its error names the hosts.
+func (w *testCoordinator) wantFailureNaming(id, hosts string) {
+	w.Helper()
+	w.waitForState(id, pb.JobState_JOB_STATE_FAILED)
+	if job := must.Get(w.client.Get(w.ctx, id)); !strings.Contains(job.String(), hosts) {
+		w.Errorf("the job doesn't name %s: %v", hosts, job)
+	}
+}
+
+// wantRunsOn checks that a job has been planned, by running its batch.
+func (w *testCoordinator) wantRunsOn(id string, f *fakeWorker) {
+	w.Helper()
+	f.sendCredit(1)
+	f.completeLease(f.nextGrant(), "x")
+	w.waitForState(id, pb.JobState_JOB_STATE_DONE)
+}
+
+func TestDataRoots_ComparesListingsOfDifferentFolders(t *testing.T) {
 	for _, c := range []struct {
-		name, secondIdentity, secondHost, path, want string
-		jobLabels, stepLabels                        map[string]string
+		name, identity, host string
+		digest               string // empty if the second worker must not be asked
+		wantNamed            string
+		labels               map[string]string
 	}{
-		{name: "different", secondIdentity: "b", secondHost: "n2", path: "/data", want: "n1 and n2"},
-		{name: "one host", secondIdentity: "b", secondHost: "n1", path: "/data", want: "n1 (worker n1) and n1 (worker n2)"},
-		{name: "shared", secondIdentity: "a", secondHost: "n2", path: "/data"},
-		{name: "network", secondHost: "n2", path: "/data"},
-		{name: "unused", secondIdentity: "b", secondHost: "n2", path: "/other"},
-		{name: "job labels", secondIdentity: "b", secondHost: "n2", path: "/data", jobLabels: onlyN1},
-		{name: "step labels", secondIdentity: "b", secondHost: "n2", path: "/data", stepLabels: onlyN1},
+		{name: "different", identity: "b", host: "n2", digest: "other", wantNamed: "n1 and n2"},
+		{name: "one host", identity: "b", host: "n1", digest: "other", wantNamed: "n1 (worker n1) and n1 (worker n2)"},
+		{name: "copies", identity: "b", host: "n2", digest: "same"},
+		{name: "shared", identity: "a", host: "n2"},
+		{name: "network", host: "n2"},
+		{name: "labels", identity: "b", host: "n2", labels: map[string]string{"name": "n1"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			withCoordinator(t, Config{}, func(w *testCoordinator) {
 				n1 := w.attachWithFolder("n1", "a")
-				plan := func() string {
-					folder := &workpb.DataFolder{Path: c.path, Labels: c.stepLabels}
-					return n1.planJobInFolder(folder, func(s *pb.JobSpec) { s.WorkerLabels = c.jobLabels })
+				n2 := w.attachWithFolder("n2", c.identity, func(a *workpb.Attach) { a.Host = c.host })
+				id := must.Get(w.client.Submit(w.ctx, newSpec(func(s *pb.JobSpec) { s.WorkerLabels = c.labels }), "")).GetId()
+				n1.planWithListing("same")
+				if c.digest != "" {
+					n1.sendCredit(1) // n1 is free first, but must leave the planning to n2
+					synctest.Wait()
+					n2.planWithListing(c.digest)
 				}
-				before := plan()
-				w.attachWithFolder("n2", c.secondIdentity, func(a *workpb.Attach) { a.Host = c.secondHost })
-				w.wantWarnings(before, note.DifferentFolders, c.want)
-
-				must.Get(w.client.Cancel(w.ctx, before, ""))
-				must.Get(w.client.Cordon(w.ctx, selectorByName("n2")))
-				w.wantWarnings(plan(), note.DifferentFolders, c.want)
+				if c.wantNamed != "" {
+					w.wantFailureNaming(id, c.wantNamed)
+				} else {
+					w.wantRunsOn(id, n1)
+				}
 
 				fleet := must.Get(w.client.Fleet(w.ctx))
-				if isShown := note.SeparateDataRoot.FindIn(fleet.GetNotes()) != nil; isShown != (c.secondIdentity == "b") {
+				if isShown := note.SeparateDataRoot.FindIn(fleet.GetNotes()) != nil; isShown != (c.identity == "b") {
 					t.Errorf("the fleet's notes are %v", fleet.GetNotes())
 				}
-				if got := fleet.GetWorkers()[1].GetDataRootIds()["/data"]; got != c.secondIdentity {
+				if got := fleet.GetWorkers()[1].GetDataRootIds()["/data"]; got != c.identity {
 					t.Errorf("the identity is %q", got)
 				}
 			})
@@ -96,40 +112,37 @@ func TestDataRoots_JobWarnsOfDifferentFolders(t *testing.T) {
 	}
 }
 
-func TestDataRoots_ComparesWithWorkerThatHasLeft(t *testing.T) {
-	withCoordinator(t, Config{}, func(w *testCoordinator) {
-		n1 := w.attachWithFolder("n1", "a")
-		id := n1.planJobInFolder(&workpb.DataFolder{Path: "/data"})
-		n1.hangUp()
-		synctest.Wait()
+func TestDataRoots_StopsWaitingForListingOfAbsentWorker(t *testing.T) {
+	for name, leave := range map[string]func(*testCoordinator, *fakeWorker){
+		"gone":     func(_ *testCoordinator, f *fakeWorker) { f.hangUp() },
+		"cordoned": func(w *testCoordinator, _ *fakeWorker) { must.Get(w.client.Cordon(w.ctx, selectorByName("n2"))) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withCoordinator(t, Config{}, func(w *testCoordinator) {
+				n1, n2 := w.attachWithFolder("n1", "a"), w.attachWithFolder("n2", "b")
+				id := must.Get(w.client.Submit(w.ctx, newSpec(), "")).GetId()
+				n1.planWithListing("same")
+				n1.sendCredit(1)
+				synctest.Wait()
 
-		rebooted := w.attachWithFolder("n1-again", "b", func(a *workpb.Attach) { a.Host = "n1" })
-		w.wantWarnings(id, note.DifferentFolders, "")
-		rebooted.hangUp()
-		synctest.Wait()
-
-		w.attachWithFolder("n2", "c")
-		w.wantWarnings(id, note.DifferentFolders, "n1 and n2")
-	})
+				leave(w, n2)
+				n1.reportPlan(planInFolder(&workpb.DataFolder{Path: "/data", ListingDigest: []byte("same")}))
+				w.wantRunsOn(id, n1)
+			})
+		})
+	}
 }
 
-func TestDataRoots_WarningIsShortAndSurvivesFailover(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s, net := store.NewMemory(), &fakeNetwork{}
-		w := newTestCoordinator(t, net, durableConfig(s, firstAddress))
+func TestDataRoots_RefusesOutputInDifferentFolders(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		var last *fakeWorker
 		for i := range 8 {
 			last = w.attachWithFolder(fmt.Sprint("n", i), fmt.Sprint(i))
 		}
-		id := last.planJobInFolder(&workpb.DataFolder{Path: "/data"})
-		w.kill()
-		w.close()
-
-		w = newTestCoordinator(t, net, durableConfig(s, firstAddress))
-		defer w.close()
-		w.attachWithFolder("n1", "1")
-		w.attachWithFolder("n2", "2")
-		w.wantWarnings(id, note.DifferentFolders, "n0, n1, n2, n3, n4 and 3 more")
+		id := must.Get(w.client.Submit(w.ctx, newSpec(), "")).GetId()
+		last.sendCredit(1)
+		last.reportPlan(planInFolder(&workpb.DataFolder{Path: "/data", MustBeShared: true}))
+		w.wantFailureNaming(id, "n0, n1, n2, n3, n4 and 3 more")
 	})
 }
 

@@ -37,7 +37,7 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 	job.user.liveJobCount++
 	l.liveJobs[job.ID] = job
 	l.startJobHistory(job)
-	l.watchDataFolders(job, job.Plan)
+	job.setDataFolders(job.Plan)
 
 	for _, durable := range durableJob.Stages {
 		job.lastBatchNumber += uint32(durable.CumulativeTotals().BatchCount)

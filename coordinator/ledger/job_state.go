@@ -63,7 +63,8 @@ type job struct {
 	pendingFailure           *pendingFailure // a failure that will soon end the job, or nil
 	badHosts                 []badHost       // the hosts that their pools should try last, the latest last
 
-	dataFolders []dataFolder // the folders in which the job names a path; see worker_data_roots.go
+	dataFolders []dataFolder      // the folders in which the job names a path; see worker_data_roots.go
+	listings    listingComparison // see worker_listings.go
 
 	outputMigrations       []*outputMigration // requests to the shuffle servers that a reader could not reach
 	unclaimedShuffleCopies []unclaimedShuffleCopy

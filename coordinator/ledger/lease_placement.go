@@ -97,6 +97,9 @@ func (l *Ledger) checkWorkerSuitability(batch *batch, worker *workers.Worker) pl
 	if r := l.checkEligibility(batch, worker); r.Kind != placement.OK {
 		return r
 	}
+	if r := l.checkForUnlistedFolder(batch, worker); r.Kind != placement.OK {
+		return r
+	}
 	return l.checkForPreferredWorker(batch, worker)
 }
 

@@ -61,8 +61,11 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 	}
 
 	if outcome.Kind == model.KindPlan {
+		if !l.acceptPlanOrCompareFurther(stage, worker, outcome.Plan) {
+			job.unloggedSlotTime.Discarded += slotTime
+			return
+		}
 		l.takeOverBookmark(job)
-		l.watchDataFolders(job, outcome.Plan)
 	}
 	if lease != nil {
 		l.warnOfPassedOverWorkers(job, lease.batch.ineligibilities, worker)

@@ -18,21 +18,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// One worker lists a job's input, and any worker may write its output, so a job silently misses data if its workers
-// have different folders at the same path. This file warns about that. It never refuses a job, because identical copies
-// are legitimate. There are two kinds of evidence:
+// Workers may have different folders at the same path, and worker_listings.go keeps a job from running on them if that
+// would change its result. This file has the two kinds of evidence, and the notes about them:
 //
-//  1. Two workers report different identities for a data root that the job's plan uses. All attached workers are
-//     compared when the job is planned, and each later worker when it attaches. Cordoned workers count, because they
-//     may hold the output of earlier jobs.
+//  1. Two workers report different identities for a data root.
 //  2. One worker lacks a file, and another worker then succeeds. This finds a single host without its mount, which the
-//     identities can't tell from the host that exports the folder.
-//
-// Warnings are logged, so that they outlast the job, its workers and the leader.
+//     identities can't tell from the host that exports the folder. The job gets a warning, which is logged, so that it
+//     outlasts the job, its workers and the leader.
 
 const (
-	// maxWarningsPerKind limits a job's warnings about data roots, and separately those about hosts that were passed
-	// over. It also limits the data roots that DataRootNotes reports.
+	// maxWarningsPerKind limits a job's warnings about hosts that were passed over, and the data roots that
+	// DataRootNotes reports.
 	maxWarningsPerKind = 5
 	// passedOverDisplayPeriod is how long a worker's view shows that it was passed over.
 	passedOverDisplayPeriod = time.Hour
@@ -74,9 +70,6 @@ func (v fileView) serves(folder string) bool {
 type dataFolder struct {
 	path   string
 	labels map[string]string // a worker needs these labels to use the folder for this job
-	// reference is the view with which new workers are compared, so that an attach costs one comparison for each job.
-	// It is the zero value until a worker has reported an identity for the folder.
-	reference fileView
 }
 
 // identityOn returns the identity of the folder on a worker. It returns "" if the identity is unknown, or if the worker
@@ -89,79 +82,31 @@ func (f *dataFolder) identityOn(worker *workers.Worker) string {
 	return identity
 }
 
-// distinctViews returns one view for each identity that the folder has on the attached workers and in its reference,
-// sorted by worker.
-func (l *Ledger) distinctViews(f *dataFolder) []fileView {
+// distinctViews returns one view for each identity that the folder has on the accepted workers, sorted by worker.
+func (l *Ledger) distinctViews(f *dataFolder, accept func(*workers.Worker) bool) []fileView {
 	byIdentity := map[string]fileView{}
-	if identity := f.reference.roots[f.path]; identity != "" {
-		byIdentity[identity] = f.reference
-	}
 	for worker := range l.loadsByWorker { // map order doesn't affect the answer
 		identity := f.identityOn(worker)
-		if known, isKnown := byIdentity[identity]; identity != "" && (!isKnown || worker.ID < known.worker) {
+		if known, isKnown := byIdentity[identity]; identity != "" && (!isKnown || worker.ID < known.worker) && accept(worker) {
 			byIdentity[identity] = newFileView(worker)
 		}
 	}
-	return slices.SortedFunc(maps.Values(byIdentity), func(a, b fileView) int {
-		return cmp.Or(cmp.Compare(a.worker, b.worker), cmp.Compare(a.host, b.host))
-	})
+	return sortViews(slices.Collect(maps.Values(byIdentity)))
 }
 
-// watchDataFolders records the folders that a job's plan uses, and compares them on the attached workers. The plan may
-// be nil.
-func (l *Ledger) watchDataFolders(job *job, plan *workpb.Plan) {
-	job.dataFolders = nil
+// sortViews sorts views by worker, and returns them.
+func sortViews(views []fileView) []fileView {
+	slices.SortFunc(views, func(a, b fileView) int { return cmp.Compare(a.worker, b.worker) })
+	return views
+}
+
+// setDataFolders records the folders that a job's plan uses. The plan may be nil.
+func (j *job) setDataFolders(plan *workpb.Plan) {
+	j.dataFolders = nil
 	for _, planned := range plan.GetDataFolders() {
-		folder := dataFolder{path: planned.GetPath(), labels: resources.MergeLabels(planned.GetLabels(), job.Settings.RequiredLabels)}
-		views := l.distinctViews(&folder)
-		if len(views) > 0 {
-			folder.reference = views[0]
-		}
-		job.dataFolders = append(job.dataFolders, folder)
-		if len(views) > 1 {
-			l.warnOnce(job, newDataRootNote(note.DifferentFolders, folder.path, views), "root")
-		}
+		labels := resources.MergeLabels(planned.GetLabels(), j.Settings.RequiredLabels)
+		j.dataFolders = append(j.dataFolders, dataFolder{path: planned.GetPath(), labels: labels})
 	}
-}
-
-// compareDataRootsWithLiveJobs warns the live jobs for which a newly attached worker has a different folder.
-func (l *Ledger) compareDataRootsWithLiveJobs(worker *workers.Worker) {
-	if len(worker.DataRoots) == 0 {
-		return
-	}
-
-	view := newFileView(worker)
-	warningsByJob := map[model.JobID][]*pb.Note{}
-	for id, job := range l.liveJobs { // the warnings are sorted below
-		for i := range job.dataFolders {
-			folder := &job.dataFolders[i]
-			identity := folder.identityOn(worker)
-			switch expected := folder.reference.roots[folder.path]; {
-			case identity == "" || identity == expected:
-			case expected == "" || l.mayHaveRebooted(folder, view):
-				folder.reference = view
-			case job.acceptsWarning(note.DifferentFolders.Name, "root", displayPath(folder.path)):
-				warning := newDataRootNote(note.DifferentFolders, folder.path, []fileView{folder.reference, view})
-				warningsByJob[id] = append(warningsByJob[id], warning)
-			}
-		}
-	}
-
-	for _, id := range slices.Sorted(maps.Keys(warningsByJob)) {
-		for _, warning := range warningsByJob[id] {
-			l.warnOnce(l.liveJobs[id], warning, "root")
-		}
-	}
-}
-
-// mayHaveRebooted reports whether a new view may come from the same host as a folder's reference, after a reboot. A
-// reboot changes the identities of a host's folders, so the two can't be compared.
-func (l *Ledger) mayHaveRebooted(f *dataFolder, view fileView) bool {
-	if f.reference.host != view.host {
-		return false
-	}
-	earlier := l.fleet.Get(f.reference.worker)
-	return earlier == nil || f.identityOn(earlier) != f.reference.roots[f.path]
 }
 
 // DataRootNotes describes the data roots that are not the same folder on all attached workers. It ignores labels,
@@ -182,13 +127,14 @@ func (l *Ledger) DataRootNotes() (notes []*pb.Note) {
 	}
 
 	for _, root := range slices.Sorted(maps.Keys(differing))[:min(len(differing), maxWarningsPerKind)] {
-		notes = append(notes, newDataRootNote(note.SeparateDataRoot, root, l.distinctViews(&dataFolder{path: root})))
+		views := l.distinctViews(&dataFolder{path: root}, func(*workers.Worker) bool { return true })
+		notes = append(notes, note.SeparateDataRoot.New("root", displayPath(root), "hosts", formatHosts(views)))
 	}
 	return notes
 }
 
-// newDataRootNote returns a note that names a data root, and the hosts of two or more views that disagree about it.
-func newDataRootNote(kind *note.Kind, root string, views []fileView) *pb.Note {
+// formatHosts names the hosts of two or more views.
+func formatHosts(views []fileView) string {
 	listed := views[:min(len(views), maxListedInMessage)]
 	var names []string
 	for _, view := range listed {
@@ -199,7 +145,7 @@ func newDataRootNote(kind *note.Kind, root string, views []fileView) *pb.Note {
 	}
 
 	last := len(names) - 1
-	return kind.New("root", displayPath(root), "hosts", strings.Join(names[:last], ", ")+" and "+names[last])
+	return strings.Join(names[:last], ", ") + " and " + names[last]
 }
 
 func displayPath(path string) string { return protocol.Truncate(path, protocol.MaxReasonBytes) }
@@ -238,12 +184,14 @@ func (l *Ledger) warnOfPassedOverWorkers(job *job, list ineligibilityList, succe
 }
 
 // maySeeDifferentFiles reports whether different folders can explain why only one of two workers has found a job's
-// files. They can't if the folders are known to be the same, as when a file appeared between the two attempts. Nor is it
-// a surprise if the operator has not given the failed worker access to the folders.
+// files. They can't if the folders are known to be the same, as when a file appeared between the two attempts, or to be
+// copies whose files differ only in their times. Nor is it a surprise if the operator has not given the failed worker
+// access to the folders.
 func (j *job) maySeeDifferentFiles(failed, successful fileView) bool {
 	isDenied := func(f dataFolder) bool { return !failed.serves(f.path) }
 	mayDiffer := func(f dataFolder) bool {
-		return failed.roots[f.path] == "" || failed.roots[f.path] != successful.roots[f.path]
+		areCopies := j.listings.wasListedOn(f.path, failed) && j.listings.wasListedOn(f.path, successful)
+		return !areCopies && (failed.roots[f.path] == "" || failed.roots[f.path] != successful.roots[f.path])
 	}
 	if failed.worker == successful.worker || slices.ContainsFunc(j.dataFolders, isDenied) {
 		return false

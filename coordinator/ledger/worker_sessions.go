@@ -40,7 +40,6 @@ func (l *Ledger) handleWorkerAttached(e WorkerAttached) {
 	l.deadWorkers.remove(worker.ID)
 	l.joinGroups(worker)
 	l.recordLatestWorkerForLabels(worker)
-	l.compareDataRootsWithLiveJobs(worker)
 
 	// Tell the worker which of its leases may continue, and handle the outcomes that it has brought.
 	accept := AcceptSession{

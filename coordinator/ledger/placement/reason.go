@@ -73,6 +73,8 @@ const (
 	StreamsHoldMemory  // the drivers of streams leave too few of the worker's slots for the stage's memory
 	AwaitsLargerWorker // the batch has run out of memory, and waits for a clearly larger worker
 
+	FolderAlreadyListed // the job's input must still be listed on a worker that has another folder at its path
+
 	NumReasonKinds
 )
 
@@ -143,6 +145,10 @@ var workerPhrases = [NumReasonKinds]singularPluralPhrase{
 	AwaitsLargerWorker: {
 		"has too little memory for the batch, which waits for a larger worker",
 		"have too little memory for the batch, which waits for a larger worker",
+	},
+	FolderAlreadyListed: {
+		"has listed the input, which a worker with another folder at that path must list too",
+		"have listed the input, which a worker with another folder at that path must list too",
 	},
 }
 

@@ -34,6 +34,8 @@ type input struct {
 
 	// listing is nil until the input is listed. After schema inference it has no fragments, because scanPlan has them.
 	listing *connector.Listing
+	// listedFiles has all fragments of the listing, for Plan.data_folders. It is nil on a worker without data roots.
+	listedFiles []*workpb.Fragment
 	// prefetchedListing is the result of prefetchTable, until planner.listInput has used it. It may be nil.
 	prefetchedListing *listResult
 	// prunedObjects holds the objects that the query doesn't seem to need (see pruneObjectsTentatively). It is nil once

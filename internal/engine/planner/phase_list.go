@@ -201,6 +201,12 @@ func (p *planner) listTable(ctx context.Context, t *workpb.Table) error {
 // listInput sets an input's listing. It records the listed version of a table in the plan, so that the job reads one
 // version however often it names the table or is planned.
 func (p *planner) listInput(ctx context.Context, in *input, r connector.ListRequest) (err error) {
+	defer func() {
+		if in.listing != nil && p.deps.DataRoots != nil {
+			in.listedFiles = slices.Clone(in.listing.Fragments)
+		}
+	}()
+
 	if result := in.prefetchedListing; result != nil {
 		in.prefetchedListing = nil
 		in.listing = result.listing

@@ -1,0 +1,186 @@
+package ledger
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/contract/note"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// One worker lists a job's input, so the job would miss files if other workers had other files at the same path. If the
+// workers that could plan a job report different identities for a data root that it reads, the job is therefore planned
+// once for each identity. Each plan has a digest of the files that its worker has listed. The job fails if two digests
+// differ, and otherwise runs with the last plan. The earlier plans are discarded like those of lost attempts.
+//
+// Copies can't stand in for a folder that changes, so a job that writes its output or follows files in such a root fails
+// at once. None of this is logged, so a new leader begins the comparison again.
+
+// rootOnHost is one of the folders that workers have at a data root's path.
+type rootOnHost struct{ path, identity string }
+
+// folderListing is what one worker has found in a job's folder.
+type folderListing struct {
+	folder dataFolder
+	view   fileView
+	digest []byte
+}
+
+// listingComparison is the state of comparing a job's input across workers.
+type listingComparison struct {
+	listings []folderListing
+	// planned has all roots of the workers that have planned the job, so that no folder is asked for twice.
+	planned map[rootOnHost]bool
+	// awaited has the folders that the job still has to be planned on. It is empty between comparisons.
+	awaited map[rootOnHost]bool
+	// recheckAt is the time of the latest timer that offerPlanningWhileAwaited has set.
+	recheckAt model.Time
+}
+
+// wasListedOn reports whether the comparison includes the folder that a view has at a path.
+func (c *listingComparison) wasListedOn(path string, view fileView) bool {
+	return slices.ContainsFunc(c.listings, func(l folderListing) bool {
+		return l.folder.path == path && l.view.roots[path] == view.roots[path]
+	})
+}
+
+func (c *listingComparison) awaits(worker *workers.Worker) bool {
+	for path, identity := range worker.DataRoots { // map order doesn't affect the answer
+		if c.awaited[rootOnHost{path, identity}] {
+			return true
+		}
+	}
+	return false
+}
+
+// checkForUnlistedFolder leaves a job's planning to the workers whose folders have yet to be listed, while there are any.
+func (l *Ledger) checkForUnlistedFolder(batch *batch, worker *workers.Worker) placement.Reason {
+	c := &batch.stage.job.listings
+	if batch.kind == model.KindPlan && len(c.awaited) > 0 && !c.awaits(worker) && l.hasEligibleWorker(batch, c.awaits) {
+		return placement.Reason{Kind: placement.FolderAlreadyListed}
+	}
+	return placement.Reason{}
+}
+
+// acceptPlanOrCompareFurther compares a worker's plan with the earlier ones, and reports whether the job may run with it.
+// Otherwise it either fails the job, or has it planned on another worker.
+func (l *Ledger) acceptPlanOrCompareFurther(stage *stage, worker *workers.Worker, plan *workpb.Plan) bool {
+	job := stage.job
+	job.setDataFolders(plan)
+	if len(job.dataFolders) == 0 {
+		return true
+	}
+	if len(stage.batches.List) == 0 { // the lease is from an earlier leader
+		l.makeBatchReady(l.addBatch(stage, 0, 1))
+	}
+	batch := stage.batches.List[0].Value
+
+	if problem := l.compareListings(batch, newFileView(worker), plan); problem != "" {
+		l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassFatal, Reason: problem})
+		return false
+	}
+	if len(job.listings.awaited) == 0 {
+		return true
+	}
+
+	if batch.phase == batchUndecided {
+		l.makeBatchReady(batch)
+	}
+	l.offerPlanningWhileAwaited(job)
+	l.requeueJob(job)
+	return false
+}
+
+// awaitedListingRecheckInterval is how soon planning goes on after the last worker with an awaited folder has become
+// unavailable.
+const awaitedListingRecheckInterval = time.Second
+
+// offerPlanningWhileAwaited offers leases to all workers, now and at intervals until a job's comparison has ended.
+func (l *Ledger) offerPlanningWhileAwaited(job *job) {
+	l.needsOfferToAllWorkers = true
+	if at := l.now.Add(awaitedListingRecheckInterval); len(job.listings.awaited) > 0 && job.listings.recheckAt <= l.now {
+		job.listings.recheckAt = at
+		l.setJobTimer(job, at, l.offerPlanningWhileAwaited)
+	}
+}
+
+// compareListings adds a plan to its job's comparison, and updates the awaited folders. It returns why the job must
+// fail, or "".
+func (l *Ledger) compareListings(batch *batch, planner fileView, plan *workpb.Plan) (problem string) {
+	job := batch.stage.job
+	c := &job.listings
+	if len(c.awaited) == 0 {
+		*c = listingComparison{planned: map[rootOnHost]bool{}}
+	}
+	c.awaited = map[rootOnHost]bool{}
+	for path, identity := range planner.roots { // map order doesn't affect the answer
+		c.planned[rootOnHost{path, identity}] = true
+	}
+
+	canPlan := func(w *workers.Worker) bool { return w.IsReady() && l.checkEligibility(batch, w).Kind == placement.OK }
+	for i, planned := range plan.GetDataFolders() {
+		folder := job.dataFolders[i]
+		views := l.distinctViews(&folder, canPlan)
+		if planned.GetMustBeShared() && len(views) > 1 {
+			return fmt.Sprintf("the data root %s is a different folder on %s, so the job would write or follow files on only one of them: %s",
+				displayPath(folder.path), formatHosts(views), differentFoldersAdvice)
+		}
+		if len(planned.GetListingDigest()) == 0 {
+			continue
+		}
+
+		// The planner's listing doesn't count if a step's labels keep the job away from the planner's folder.
+		identity := planner.roots[folder.path]
+		isSameFolder := func(v fileView) bool { return v.roots[folder.path] == identity }
+		isUsed := slices.ContainsFunc(views, isSameFolder) || len(planned.GetLabels()) == 0
+		if identity != "" && isUsed {
+			listing := folderListing{folder, planner, planned.GetListingDigest()}
+			if other, found := l.findDifferentListing(batch, listing); found {
+				return fmt.Sprintf("%s have different files in the data root %s, so the job would read only some of its input: %s",
+					formatHosts(sortViews([]fileView{other, planner})), displayPath(folder.path), differentFoldersAdvice)
+			}
+			c.listings = append(c.listings, listing)
+		}
+
+		// A planner without an identity has a network file system, which one other worker may be exporting.
+		for _, view := range views {
+			if root := (rootOnHost{folder.path, view.roots[folder.path]}); !c.planned[root] && (identity != "" || len(views) > 1) {
+				c.awaited[root] = true
+			}
+		}
+	}
+	return ""
+}
+
+const differentFoldersAdvice = "mount a shared file system there and restart the workers, or select one host with --label"
+
+// findDifferentListing returns the view of a worker that has another folder at a listing's path, and has found either
+// other files there, or none.
+func (l *Ledger) findDifferentListing(batch *batch, listing folderListing) (fileView, bool) {
+	job := batch.stage.job
+	folder := listing.folder
+	isOtherFolder := func(identity string) bool { return identity != "" && identity != listing.view.roots[folder.path] }
+	for _, other := range job.listings.listings {
+		isSameUse := other.folder.path == folder.path && maps.Equal(other.folder.labels, folder.labels)
+		if isSameUse && isOtherFolder(other.view.roots[folder.path]) && !bytes.Equal(other.digest, listing.digest) {
+			return other.view, true
+		}
+	}
+
+	for _, failed := range batch.ineligibilities {
+		worker := l.fleet.Get(failed.worker)
+		foundNothing := note.InputNotFound.FindIn(failed.causes) != nil
+		if foundNothing && worker != nil && isOtherFolder(folder.identityOn(worker)) && job.maySeeDifferentFiles(newFileView(worker), listing.view) {
+			return newFileView(worker), true
+		}
+	}
+	return fileView{}, false
+}

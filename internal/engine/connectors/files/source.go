@@ -1,7 +1,6 @@
 package files
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"strconv"
@@ -61,7 +60,11 @@ func (in *fileSource) List(ctx context.Context, r connector.ListRequest) (*conne
 // listEmptyRecords returns the listing of an empty list of records. By default they count as JSON, because a query may
 // then name any column, whereas lines have only one.
 func listEmptyRecords(src *pb.Source) *connector.Listing {
-	return &connector.Listing{Fragments: source.InlineFragment(0), Format: cmp.Or(src.GetFormat(), pb.Format_FORMAT_JSON)}
+	l := &connector.Listing{Fragments: source.InlineFragment(0)}
+	if src.GetFormat() == pb.Format_FORMAT_UNSPECIFIED {
+		l.Format = pb.Format_FORMAT_JSON
+	}
+	return l
 }
 
 // RefineListing implements connector.ListingRefiner. It unpacks archives, and leaves out the files that only describe

@@ -107,17 +107,6 @@ func TestDeadLettersFile_IsNotWrittenByDryRun(t *testing.T) {
 	}
 }
 
-func TestWarnings_ReportPipelineThatMayHideFailure(t *testing.T) {
-	w := newWorkspace(t, map[string]string{"a.txt": "a\n"})
-	args := w.splitArgs("run --command 'cat {} missing | wc -l' a.txt --retries 0")
-	remedy := w.runAndWantNotes(append(slices.Clone(args), "--shell"), note.PipelineStatus).GetRemedies()[0]
-	w.want(w.run("", append(args, remedy.GetFlags()...)...), 1, "", "missing")
-	w.runAndWantNotes(w.splitArgs("run --shell --command 'cat - missing | wc -l' a.txt"), note.PipelineStatus)
-	for _, script := range []string{"cat {} | wc -l", "cat missing || cat {}", `echo "a|b" >&2; cat {}`} {
-		w.runAndWantNoNote("run --shell a.txt --command '"+script+"'", note.PipelineStatus)
-	}
-}
-
 func TestWarnings_ReportMacroThatRoundsArgument(t *testing.T) {
 	skipWithoutSQL(t)
 	w := newWorkspace(t, nil)

@@ -30,8 +30,8 @@ func TestShell_BashEnablesPipefail(t *testing.T) {
 source: {lists: [{values: [a]}]}
 stages: [{command: "[[ -o pipefail ]] && echo {}", command_options: {shell: bash}}]`})
 	w.want(w.run("", "run", "-q", "job.yaml"), 0, "a\n")
-	w.want(w.runProgram("false | echo {}", "--shell", ":::", "a"), 0, "a\n")
-	w.want(w.runProgram("false | echo {}", "--shell=bash", ":::", "a"), 1, "", "status 1")
+	w.want(w.runProgram("false | cat || echo {}", "--shell", ":::", "a"), 0, "")
+	w.want(w.runProgram("false | cat || echo {}", "--shell=bash", ":::", "a"), 0, "a\n")
 	w.want(w.runProgram("[[ {} -eq 1 ]] && echo {}", "--shell=bash", ":::", "1", "x[$(echo)]"), 1, "1\n", "arithmetic")
 	w.want(w.runProgram("echo", "--shell=fish", ":::", "a"), 2, "", "neither sh nor bash")
 	w.want(w.runProgram("[[ -o pipefail ]] && echo {}", "--shell", "bash", ":::", "a"), 0, "a\n")

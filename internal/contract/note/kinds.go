@@ -853,10 +853,6 @@ var (
 
 // The notes about a program's processes.
 var (
-	PipelineStatus = defineKind("pipeline_status", Warning,
-		"$program printed messages, but only the last program of a pipeline determines its exit "+
-			"status: with $1, any program in the pipeline can fail the invocation",
-		setFieldWithFlag("stages[].command_options.shell", "bash", "shell", "bash"))
 	DeletedFiles = defineKind("deleted_files", Warning,
 		"your code wrote $file in a temporary folder that the worker deletes: to keep files, write them to {out}, "+
 			"or to an absolute path in a data root; for scratch files, use TMPDIR")

@@ -122,6 +122,7 @@ func FuzzCommand(f *testing.F) {
 			t.Errorf("the script depends on the value: %q", got[2])
 		}
 		_ = ItemSchema{}.CheckCommand(text)
+		CheckPipelines([]string{"sh", "-c", text}, true, nil)
 		ColumnNames(nil).FindPlaceholderInProgramText(text)
 
 		dir.wantCanaryNeverRuns(t, shells[(len(text)+len(value))%len(shells)], generateScript(text[:min(len(text), 40)]), value)

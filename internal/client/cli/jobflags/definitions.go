@@ -232,7 +232,7 @@ func (f *Flags) addCommandFlags() {
 	f.addEnumFlag("command-output", "stages[].command_options.output_format", "the format of the program's output (default: text, in which JSON and CSV are detected)").setTargetStages(commandStages)
 	f.addFieldFlag("tag", "stages[].command_options.tag", "put each invocation's values or file name before its output, as columns").setTargetStages(nonReducerCommandStages)
 	addFlag(f, "ok-exit", "stages[].command_options.ok_exit", "statuses", "the exit statuses that mean success, such as 0,1 for grep (default 0)", parseExitStatuses).setTargetStages(commandStages)
-	addFlag(f, "shell", "stages[].command_options.shell", "bool", "run the command with /bin/sh, for pipes, redirection and variables; --shell=bash uses bash with pipefail", parseShell).setTargetStages(commandStages)
+	addFlag(f, "shell", "stages[].command_options.shell", "bool", "run the command with /bin/sh, for pipes, redirection and variables; --shell=bash uses bash", parseShell).setTargetStages(commandStages)
 	f.cmd.Flags().Lookup("shell").NoOptDefVal = "true"
 	f.addFieldFlag("warm", "stages[].command_options.warm", "reuse one process for many batches; it must read and write Arrow").setTargetStages(commandStages)
 	f.addFieldFlag("env", "stages[].command_options.env", "set an environment variable for the program or Python function (repeatable)").apply = setStageEnv

@@ -419,7 +419,6 @@ func (b *perItemBatch) runOnce(ctx context.Context, a *processor.Attempt, values
 		return err
 	}
 	if !failed {
-		b.warnIfPipelineWroteStderr(proc)
 		return nil
 	}
 

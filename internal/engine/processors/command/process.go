@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
@@ -64,6 +65,9 @@ type process struct {
 	// releaseResources sets them.
 	hitMemoryLimit, hitProcessLimit bool
 
+	pipelineReports *pipelineReportPipe          // nil unless the program is a script with a pipeline
+	pipelineFailure *placeholder.PipelineFailure // the first failure in pipelineReports; set by releaseResources
+
 	stdin, stderr *os.File // the worker's ends of the pipes; stdin is nil if the program reads a file
 	stdout        *stdoutPipe
 	stderrDone    chan struct{}
@@ -111,17 +115,20 @@ func startInSandbox(
 	}
 
 	var childFiles [3]*os.File // the program's standard input, output and error
-	var errs [3]error
+	var errs [4]error
 	childFiles[0] = launch.stdin
 	if launch.stdin == nil {
 		childFiles[0], p.stdin, errs[0] = os.Pipe()
 	}
 	p.stdout.File, childFiles[1], errs[1] = os.Pipe()
 	p.stderr, childFiles[2], errs[2] = os.Pipe()
+	if launch.reportsPipelines {
+		p.pipelineReports, errs[3] = openPipelineReportPipe()
+	}
 
 	err := errors.Join(errs[:]...)
 	if err == nil {
-		files := slices.Concat(childFiles[:], command.ExtraFiles)
+		files := p.pipelineReports.addTo(slices.Concat(childFiles[:], command.ExtraFiles))
 		if launch.outFolder != "" {
 			files[1] = files[2] // the result goes to {out}, so treat standard output as messages
 		}
@@ -315,6 +322,7 @@ func (p *process) setPipeDeadlines() {
 func (p *process) releaseResources() {
 	<-p.stderrDone
 	p.stopProgressUpdates()
+	p.pipelineFailure = p.pipelineReports.readFailure()
 	p.closeFiles()
 	p.hitMemoryLimit, p.hitProcessLimit = p.sandboxInstance.LimitsReached()
 	WarnOfDeletedFile(p.stderrMonitor.currentAttempt(), p.sandboxInstance.FindFileLeftInHome())
@@ -332,6 +340,7 @@ func WarnOfDeletedFile(a *processor.Attempt, file string) {
 
 func (p *process) closeFiles() {
 	p.cursor.close()
+	p.pipelineReports.close()
 	for _, f := range []*os.File{p.stdin, p.stdout.File, p.stderr} {
 		if f != nil {
 			f.Close()

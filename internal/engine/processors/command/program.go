@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,6 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -165,25 +165,7 @@ func (p *program) feedAndAwait(ctx context.Context, proc *process, input *stdinF
 	if err := p.checkShutdownAndExit(ctx, proc); err != nil {
 		return markAsFailedInvocation(err)
 	}
-	p.warnIfPipelineWroteStderr(proc)
 	return outErr
-}
-
-// nonPipeShellTextPattern matches the places in a shell script where a | doesn't mean a pipe: quoted text, escaped
-// characters, and the operator ||.
-var nonPipeShellTextPattern = regexp.MustCompile(`(?s)\\.|'[^']*'|"(\\.|[^"\\])*"|\|\|`)
-
-// warnIfPipelineWroteStderr warns the user if a shell pipeline succeeded but wrote to standard error. /bin/sh reports
-// only the status of a pipeline's last program, so such text is the only sign that an earlier program may have failed.
-func (p *program) warnIfPipelineWroteStderr(proc *process) {
-	a := proc.stderrMonitor.currentAttempt()
-	if p.step.GetOptions().GetShell() != pb.Shell_SHELL_SH || a.EmitNote == nil || proc.stderrMonitor.stderrTail() == "" {
-		return
-	}
-	script := nonPipeShellTextPattern.ReplaceAllString(p.argv[len(p.argv)-1], "")
-	if strings.Contains(script, "|") && !strings.Contains(script, "pipefail") {
-		a.EmitNote(note.PipelineStatus.New("program", p.displayName))
-	}
 }
 
 // markAsFailedInvocation marks a process's failure as a failed invocation.
@@ -251,7 +233,7 @@ func (p *process) abortIfShuttingDown(ctx context.Context, failure *processor.Fa
 
 // checkExitStatus returns the failure that a process ended with; nil for success.
 func (p *program) checkExitStatus(proc *process) error {
-	if p.exitedSuccessfully(proc) {
+	if p.exitedSuccessfully(proc) && proc.pipelineFailure == nil {
 		return nil
 	}
 	f := p.diagnoseFailedExit(proc)
@@ -285,19 +267,27 @@ func (p *program) diagnoseFailedExit(proc *process) *processor.Failure {
 		return proc.newFailureWithOutput(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "%s was killed %s", p.displayName, memoryCause)
 	}
 
+	// A failure inside a pipeline comes first, because it may be the reason why the pipeline's last program has failed.
+	culprit, code, signal := p.displayName, proc.waitStatus.ExitStatus(), proc.exitSignal()
+	remedy := ""
+	if failed := proc.pipelineFailure; failed != nil && signal == 0 {
+		culprit += " has a pipeline in which " + cmp.Or(failed.Program, "a program")
+		code = failed.Status
+		remedy = " (if that is not an error, add || true after the pipeline)"
+	}
+
 	// The kernel's OOM killer sends SIGKILL, which a shell reports as status 137.
 	hint := ""
-	if proc.exitSignal() == unix.SIGKILL || proc.waitStatus.ExitStatus() == 128+int(unix.SIGKILL) {
+	if signal == unix.SIGKILL || code == 128+int(unix.SIGKILL) {
 		hint = ", probably " + memoryCause
 	}
-	if signal := proc.exitSignal(); signal != 0 {
+	if signal != 0 {
 		name := cmp.Or(unix.SignalName(signal), fmt.Sprintf("signal %d", signal))
 		f := proc.newFailureWithOutput(pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL, "%s was killed by %s%s", p.displayName, name, hint)
 		f.Detail.Signal = name
 		return f
 	}
 
-	code := proc.waitStatus.ExitStatus()
 	if code == 127 && crlfShebangErrorPattern.MatchString(proc.stderrMonitor.stderrTail()) {
 		return processor.Ineligible("%s can't be run: %s", p.displayName, crlfShebangHint)
 	}
@@ -316,8 +306,8 @@ func (p *program) diagnoseFailedExit(proc *process) *processor.Failure {
 		hint += fmt.Sprintf(" after reaching its limit of %d processes", sandbox.MaxProcesses)
 	}
 
-	cause := note.ProgramExited.New("program", p.displayName, "status", strconv.Itoa(code))
-	f := proc.newFailureWithOutput(class, "%s%s%s", cause.GetText(), hint, lastLineSuffix(proc.stderrMonitor.stderrTail()))
+	cause := note.ProgramExited.New("program", culprit, "status", strconv.Itoa(code))
+	f := proc.newFailureWithOutput(class, "%s%s%s%s", cause.GetText(), hint, lastLineSuffix(proc.stderrMonitor.stderrTail()), remedy)
 	f.Detail.ExitStatus = int32(code)
 	f.Detail.Notes = []*pb.Note{cause}
 	return f
@@ -359,6 +349,8 @@ type launchSpec struct {
 	// outFolder is the folder that holds {out}. If it is set, the program's result is that file, so its standard
 	// output is treated as messages and merged into standard error.
 	outFolder string
+	// reportsPipelines means that argv has a script that reports failures inside its pipelines. startProcess sets it.
+	reportsPipelines bool
 }
 
 // startProcess starts one process in a new sandbox instance. The caller must eventually call releaseResources on the
@@ -382,6 +374,9 @@ func (p *program) startProcess(a *processor.Attempt, in processor.Input, launch 
 	env := p.buildEnv(a, in, instance, launch.envMarker)
 	if moduleRoot != "" {
 		env = append(env, "MILLRACE_MODULE_ROOT="+moduleRoot)
+	}
+	if options := p.step.GetOptions(); !p.usesSharedCursor { // a Pool runs Python, whose cursor may need the same descriptor
+		launch.argv, launch.reportsPipelines = placeholder.CheckPipelines(launch.argv, jobspec.RunsInShell(options), options.GetOkExit())
 	}
 	command, err := instance.PrepareCommand(path, folder, a.SideTableDir, launch.argv, env)
 	if err != nil {

@@ -80,7 +80,7 @@ var snoopingScripts = map[string]string{
 	"read other jobs' temporary files":     `cat @/temp/other-job/upload`,
 	"see the worker's process":             `ls -d /proc/` + strconv.Itoa(os.Getpid()),
 	"read the worker's environment":        `cat /proc/` + strconv.Itoa(os.Getpid()) + `/environ`,
-	"find the worker's program in /proc":   `ls -l /proc/*/exe 2>/dev/null | grep -F ` + filepath.Base(os.Args[0]),
+	"find the worker's program in /proc":   `ls -l /proc/*/exe 2>/dev/null | grep -F ` + filepath.Base(os.Args[0]) + ` || exit 1`,
 	"list the folders around its own data": `ls @/home`,
 	"learn which files exist":              `ls @/home/notes`,
 }
@@ -93,8 +93,8 @@ var escapeScripts = map[string]string{
 	"write to the system":                    `touch /etc/x || touch /usr/x || touch /x || touch /sys/x`,
 	"change the machine's settings":          `true >>/proc/sys/kernel/core_pattern`,
 	"change its mounts":                      `umount /etc || mount -t tmpfs none @/data || mount -o remount,rw /etc`,
-	"find the sockets of others":             `ls /run/* | grep -v resolv`,
-	"have more descriptors than it should":   `ls /proc/self/fd | grep -v '^[0-3]$'`,
+	"find the sockets of others":             `ls /run/* | grep -v resolv || exit 1`,
+	"have more descriptors than it should":   `ls /proc/self/fd | grep -v '^[0-3]$' || exit 1`,
 	"have a secret in its environment":       `env | grep hidden-word`,
 }
 

@@ -96,7 +96,6 @@ var noteCases = []struct {
 	{note.SkippedSpecial, "--command cat in", nil},
 	{note.SkippedExisting, "--command cat a.csv -o done --output-name {name} --skip-existing", nil},
 	{note.JoinedInvocations, "--command echo --each-line --command cat a.csv", nil},
-	{note.BesideOut, "--command 'tee {out} {out}.log' a.csv -o beside --output-name {name}", nil},
 	{note.UnlistedFiles, `--command 'tee in/c.txt' --sql "SELECT count(*) FROM input, 'in/*.txt'" a.txt`, nil},
 	{note.DryRunEnds, "--dry-run --command 'cat {}' --command cat a.csv", nil},
 	{note.MissingForQuery, "--python uneven.py:keys --sql 'FROM input WHERE a IS NULL' --python f.py:f --batch 1 a.txt", nil},

@@ -3,7 +3,6 @@ package cli
 import (
 	"os"
 	"os/exec"
-	"strings"
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
@@ -69,17 +68,5 @@ func TestUploadedPackage_IsFoundThroughPythonPath(t *testing.T) {
 	} {
 		submit := append(c.splitArgs("submit --wait --upload --output-format lines"), "--env", "PYTHONPATH="+c.dir+"/installed")
 		c.want(c.run("", append(submit, step, ":::", "1")...), 0, "new\n")
-	}
-}
-
-func TestUploadedInput_WarnsOfFilesWrittenBesideIt(t *testing.T) {
-	c := startDefaultCluster(t, fileContents{"a.txt": "1\n"})
-	submit := func(script string) []string {
-		return append(c.splitArgs("submit --wait --upload --shell a.txt --command"), script)
-	}
-	c.runAndWantNotes(submit("sort {} >{.}.sorted"), note.DeletedFiles)
-	c.runAndWantNotes(submit("echo 2 >>{}"), note.DeletedFiles)
-	if got := c.run("", submit("sort {}")...); strings.Contains(got.stderr, "deletes") {
-		t.Errorf("a program that only reads its input got a warning: %s", got.stderr)
 	}
 }

@@ -305,9 +305,6 @@ var (
 	JoinedInvocations = defineKind("joined_invocations", Warning,
 		"step $stage runs once, over the outputs of all invocations before it: to run it once per invocation, "+
 			"join the two commands with | and --shell, or have the first command write to {out}")
-	BesideOut = defineKind("beside_out", Notice,
-		"$program also created $files beside {out}, and only {out} is kept: to keep them all, make {out} a folder, "+
-			"by writing each file to {out}/NAME")
 	UnfinishedRecord = defineKind("unfinished_record", Notice,
 		"$file is still being written, so the job leaves out its last record, which may be unfinished")
 	UnlistedFiles = defineKind("unlisted_files", Warning,

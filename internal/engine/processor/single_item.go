@@ -29,8 +29,9 @@ type NamedOutput interface {
 	ClaimName(placeholder.ColumnNames, placeholder.Values) error
 	// Path returns the file's final path or URL.
 	Path() string
-	// CopyFrom copies a file or a folder, which becomes the output instead of any bytes that the step writes.
-	CopyFrom(from *sandboxdir.Folder, name string) error
+	// CopyFrom copies a file or a folder, which becomes the output instead of any bytes that the step writes. The
+	// companions are further entries whose names begin with name. Each is saved beside the output, with the same ending.
+	CopyFrom(from *sandboxdir.Folder, name string, companions []string) error
 }
 
 // ErrItemSkipped ends a single-item batch successfully, without an output. No later step starts.

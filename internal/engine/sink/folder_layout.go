@@ -162,8 +162,14 @@ func (l *folderLayout) mayReplace(name string) bool {
 	if l.namePattern == "" {
 		return false
 	}
-	_, isListed := slices.BinarySearch(l.replaceableFiles, name)
-	return l.mode == modeOverwrite || isListed
+
+	// The name of a companion, such as a.bam.bai, extends that of the output with which it is replaced.
+	for end := len(name); end > strings.LastIndexByte(name, '/')+1; end-- {
+		if _, isListed := slices.BinarySearch(l.replaceableFiles, name[:end]); isListed {
+			return true
+		}
+	}
+	return l.mode == modeOverwrite
 }
 
 // publishesFileEarly reports whether an attempt puts the named output in place. Otherwise the commit does.

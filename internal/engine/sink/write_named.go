@@ -11,6 +11,8 @@ import (
 	"io/fs"
 	"path"
 	"path/filepath"
+	"strconv"
+	"strings"
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/placeholder"
@@ -24,6 +26,9 @@ import (
 // and committed like numbered files. However, a job that skips existing outputs publishes each file as soon as it is
 // written, so that a later run can skip it. No commit can then detect two items with the same name, so each item first
 // reserves its name in the staging folder, unless the planner has already checked all names.
+//
+// An output may have companions, which are files whose names extend its own, such as the index a.bam.bai. They are
+// published before the output, so that an output that a later run skips is always complete.
 
 // namedFileStager is a stager for a job that names each output file after its item, such as an input file.
 type namedFileStager interface {
@@ -33,6 +38,8 @@ type namedFileStager interface {
 	// reserveName reports whether name exists in the output folder. Unless item is empty, it first reserves the name
 	// for that item, and fails if another item of the job has reserved it.
 	reserveName(name, item string) (exists bool, _ error)
+	// reserveCompanionName is like reserveName, but tries to ignore a file that an earlier attempt at the item has left.
+	reserveCompanionName(name, item string) (exists bool, _ error)
 	// publish moves a staged file to its final name at once, unless the name is taken.
 	publish(file *workpb.OutputFile) error
 }
@@ -92,11 +99,51 @@ func (w namedFileWriter) ClaimName(names placeholder.ColumnNames, values placeho
 func (w namedFileWriter) Path() string { return location.Join(w.layout.path, w.currentFile.GetName()) }
 
 // CopyFrom implements processor.NamedOutput.
-func (w namedFileWriter) CopyFrom(from *sandboxdir.Folder, name string) error {
-	w.createdFiles = append(w.createdFiles, w.currentFile)
-	taken, err := w.stager.stageFromSandbox(from, name, w.currentFile.GetAside())
-	w.currentFile.Folder = taken.isFolder
-	w.currentFile.Bytes = taken.totalBytes
+func (w namedFileWriter) CopyFrom(from *sandboxdir.Folder, name string, companions []string) error {
+	output := w.currentFile
+	for i, companion := range companions {
+		file := &workpb.OutputFile{
+			Aside:  fmt.Sprintf("%s.%d", w.attemptName, i+1),
+			Name:   output.GetName() + strings.TrimPrefix(companion, name),
+			Worker: output.GetWorker(),
+		}
+		if err := w.claimCompanionName(file); err != nil {
+			return err
+		}
+		if err := w.stageEntry(from, companion, file); err != nil {
+			return err
+		}
+	}
+	return w.stageEntry(from, name, output)
+}
+
+// claimCompanionName is like ClaimName, for a companion of the current file. It fails if a file that is published early
+// already exists, because that stale file would pass for the companion of the new output.
+func (w namedFileWriter) claimCompanionName(file *workpb.OutputFile) error {
+	output := w.currentFile.GetName()
+	if err := checkOutputName(file.GetName(), output); err != nil || !w.layout.publishesFileEarly(output) {
+		return err
+	}
+	if location.IsURL(w.layout.path) {
+		file.Aside = file.GetName()
+	}
+
+	exists, err := w.stager.reserveCompanionName(file.GetName(), output)
+	if err != nil || !exists {
+		return err
+	}
+	// A concurrent attempt may have published both files, in which case this attempt's copies are dropped.
+	if hasOutput, err := w.stager.reserveName(output, ""); err != nil || hasOutput {
+		return err
+	}
+	return w.layout.nameTakenError(file.GetName())
+}
+
+func (w namedFileWriter) stageEntry(from *sandboxdir.Folder, name string, file *workpb.OutputFile) error {
+	w.createdFiles = append(w.createdFiles, file)
+	taken, err := w.stager.stageFromSandbox(from, name, file.GetAside())
+	file.Folder = taken.isFolder
+	file.Bytes = taken.totalBytes
 	return err
 }
 
@@ -111,7 +158,12 @@ func (w namedFileWriter) Finish() (*workpb.Output, error) {
 	if err != nil || !w.layout.publishesFileEarly(w.currentFile.GetName()) {
 		return out, err
 	}
-	return out, w.stager.publish(w.currentFile)
+	for _, file := range w.createdFiles {
+		if err := w.stager.publish(file); err != nil {
+			return out, err
+		}
+	}
+	return out, nil
 }
 
 // reservedNamesDirName is the entry in the staging folder that records the output names that items have reserved. On a
@@ -171,6 +223,10 @@ func (d diskNamedStager) reserveName(name, item string) (bool, error) {
 	return d.output.exists(filepath.Join(d.output.path, name)), nil
 }
 
+func (d diskNamedStager) reserveCompanionName(name, item string) (bool, error) {
+	return d.reserveName(name, item)
+}
+
 func (d diskNamedStager) publish(file *workpb.OutputFile) error {
 	staged := filepath.Join(d.stagingDir, file.GetAside())
 	final := filepath.Join(d.output.path, file.GetName())
@@ -212,6 +268,7 @@ func (b firstWriteWinsBucket) Create(ctx context.Context, key string, content io
 }
 
 func (b bucketNamedStager) stageFromSandbox(from *sandboxdir.Folder, name, as string) (copiedEntry, error) {
+	b.pendingUploads.Wait() // the upload may publish the output, so its companions must have arrived
 	return walkAsTarEntries(from, name, func(h *tar.Header, content io.Reader) error {
 		if h.Typeflag == tar.TypeDir {
 			return processor.Fatal(FolderInBucketMessage)
@@ -239,6 +296,17 @@ func (b bucketNamedStager) reserveName(name, item string) (bool, error) {
 		}
 	}
 	return b.output.objectExists(b.ctx, name)
+}
+
+// reserveCompanionName records what the item's first attempt has found. Uploading the output can take minutes, and if
+// the worker is lost meanwhile, the next attempt must not mistake the companion for a stale file.
+func (b bucketNamedStager) reserveCompanionName(name, item string) (bool, error) {
+	exists, err := b.reserveName(name, item)
+	if err != nil {
+		return false, err
+	}
+	found, err := b.output.createOrReadStaged(b.ctx, path.Join(reservedNamesDirName, sha256Hex(name)+".existed"), strconv.FormatBool(exists))
+	return exists && found == "true", err
 }
 
 // publish has nothing to do, because the object was uploaded under its final name.

@@ -69,8 +69,8 @@ func (p *previewOutput) ClaimName(names placeholder.ColumnNames, values placehol
 // Path returns the path that a real run would write.
 func (p *previewOutput) Path() string { return location.Join(p.sinkSpec.GetFolder(), p.outputName) }
 
-// CopyFrom prints a file's content, or the names of a folder's files.
-func (p *previewOutput) CopyFrom(from *sandboxdir.Folder, name string) error {
+// CopyFrom prints a file's content, or the names of a folder's files. It leaves out the companions.
+func (p *previewOutput) CopyFrom(from *sandboxdir.Folder, name string, _ []string) error {
 	_, err := walkAsTarEntries(from, name, func(h *tar.Header, content io.Reader) (err error) {
 		switch {
 		case h.Typeflag == tar.TypeDir:

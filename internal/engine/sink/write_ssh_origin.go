@@ -57,6 +57,10 @@ func (s *sshOriginStager) reserveName(name, item string) (bool, error) {
 	return exists, source.RecordRequestError(s.ctx, err)
 }
 
+func (s *sshOriginStager) reserveCompanionName(name, item string) (bool, error) {
+	return s.reserveName(name, item)
+}
+
 func (s *sshOriginStager) publish(file *workpb.OutputFile) error {
 	return source.RecordRequestError(s.ctx, s.origin.PublishStagedFile(s.ctx, s.stagedFileRef(file.GetAside()), file.GetName()))
 }

@@ -165,9 +165,14 @@ func (b *perItemBatch) newInPlaceEditCheck() (check func() error) {
 // as the invocation's input file had.
 func (b *perItemBatch) moveToCombinedOutDir() error {
 	_, inner, _ := strings.Cut(b.previousOutName, "/")
-	to := filepath.Join(b.combinedOutDir.name, filepath.Dir(inner), b.latestOut.name)
-	if _, err := b.combinedOutDir.folder.Lstat(to); err == nil {
-		return processor.Fatal("%s would make %s for two files of one folder: give them different stems", b.displayName, b.latestOut.name)
+	for _, name := range append([]string{b.latestOut.name}, b.latestOut.companions...) {
+		to := filepath.Join(b.combinedOutDir.name, filepath.Dir(inner), name)
+		if _, err := b.combinedOutDir.folder.Lstat(to); err == nil {
+			return processor.Fatal("%s would make %s for two files of one folder: give them different stems", b.displayName, name)
+		}
+		if err := b.latestOut.folder.Move(name, b.combinedOutDir.folder, to); err != nil {
+			return err
+		}
 	}
-	return b.latestOut.folder.Move(b.latestOut.name, b.combinedOutDir.folder, to)
+	return nil
 }

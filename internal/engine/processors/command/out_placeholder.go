@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -15,7 +14,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -26,18 +24,21 @@ import (
 // output. Each invocation goes through these steps:
 //
 //  1. expandAndRun creates an empty temporary folder, and substitutes a path in that folder for {out}.
-//  2. After the program has succeeded, scanAndValidate checks that it has created a file or folder at that path.
+//  2. After the program has succeeded, scanAndValidate checks that it has created a file or folder at that path,
+//     and adoptCompanions that nothing beside it would be lost.
 //  3. forwardOutArtifact hands the result to the next program, the job's output or the next step.
 //
 // Every retry gets a new folder, so the partial output of a failed invocation is never used.
 
-// outArtifact is the file or folder that one invocation creates at {out}. It is the only entry of a temporary folder
-// that the program can access.
+// outArtifact is the file or folder that one invocation creates at {out}, in a temporary folder that the program can
+// access.
 type outArtifact struct {
 	folder          *sandboxdir.Folder
 	name            string
 	isPrecreatedDir bool
 	files           []string // all its regular files, relative to folder; set after the invocation succeeds
+	// companions lists the entries whose names extend that of {out}, such as a.bam.bai, if they are delivered with it.
+	companions []string
 }
 
 func (o *outArtifact) path() string { return o.folder.Path(o.name) }
@@ -86,8 +87,9 @@ func outBaseName(final string, out *placeholder.OutputTarget, v placeholder.Valu
 	return cmp.Or(stem, v.FileStem(), "out") + out.Extension
 }
 
-// scanAndValidate fills in o.files, and returns the names of any entries that the invocation left next to {out}. An
-// error's text starts with a verb, as in "made …", because the caller prefixes it with the program's name.
+// scanAndValidate fills in o.files, and returns the names of any files, and folders with files, that the invocation left
+// next to {out}. It omits hidden ones, which tools create for themselves. An error's text starts with a verb, as in
+// "made …", because the caller prefixes it with the program's name.
 func (o *outArtifact) scanAndValidate() (strayFiles []string, _ error) {
 	made := false // the program has created something at or below {out}
 	err := fs.WalkDir(o.folder, ".", func(name string, entry fs.DirEntry, err error) error {
@@ -95,7 +97,9 @@ func (o *outArtifact) scanAndValidate() (strayFiles []string, _ error) {
 		case name == ".":
 			return err
 		case first != o.name:
-			strayFiles = append(strayFiles, first)
+			if !entry.IsDir() && !sandboxdir.IsHiddenOrCache(first) {
+				strayFiles = append(strayFiles, first)
+			}
 			return nil
 		case err != nil:
 			return fmt.Errorf("made an output that can't be read: %w", err)
@@ -121,35 +125,26 @@ func (o *outArtifact) scanAndValidate() (strayFiles []string, _ error) {
 	return nil, errors.New("succeeded, but wrote nothing to {out}")
 }
 
-// maxStrayFilePatterns is how many of the files beside {out} a note names.
-const maxStrayFilePatterns = 20
-
-// multiDigitPattern matches a number such as a frame's or a process ID, but not that in an extension such as mp4.
-var multiDigitPattern = regexp.MustCompile(`[0-9]{2,}`)
-
-// summarizeStrayFiles lists the names of the files that an invocation has left beside {out}. A * replaces long numbers,
-// and the stem of one of the invocation's own names, so that all invocations of a program share one note. For example,
-// clip7.log beside clip7.mp4 becomes *.log.
-func summarizeStrayFiles(files []string, own ...string) string {
-	var patterns []string
-	for _, file := range files {
-		for _, name := range own {
-			stem, _ := placeholder.SplitFileName(name)
-			rest, found := strings.CutPrefix(file, stem)
-			hasStem := found && stem != "" && strings.IndexAny(rest, ".-_") == 0
-			if hasStem {
-				file = "*" + rest
+// adoptCompanions adds the entries beside {out} to o.companions. It fails if an entry would be lost instead, either
+// because its name doesn't extend that of {out}, or because the job has no place for it. The error's text is as in
+// scanAndValidate.
+func (o *outArtifact) adoptCompanions(names []string, isNamedOutput bool) error {
+	for _, name := range names {
+		extendsName := strings.HasPrefix(name, o.name)
+		if !extendsName || !isNamedOutput {
+			remedy := "write all files into the folder {out}, as in {out}/NAME"
+			if extendsName {
+				remedy = "save both with --output-name, or " + remedy
 			}
+			return fmt.Errorf("also made %.100q beside {out}, where it would be deleted: %s; if you don't need the file, remove it in the command",
+				name, remedy)
 		}
-		patterns = append(patterns, multiDigitPattern.ReplaceAllString(file, "*"))
+		if _, err := (&outArtifact{folder: o.folder, name: name}).scanAndValidate(); err != nil {
+			return fmt.Errorf("also made %.100q, which can't be saved: it %w", name, err)
+		}
+		o.companions = append(o.companions, name)
 	}
-
-	slices.Sort(patterns)
-	patterns = slices.Compact(patterns)
-	if more := len(patterns) - maxStrayFilePatterns; more > 0 {
-		return fmt.Sprintf("%s and %d more", strings.Join(patterns[:maxStrayFilePatterns], ", "), more)
-	}
-	return strings.Join(patterns, ", ")
+	return nil
 }
 
 // placeholderExpander fills in the placeholders that differ from invocation to invocation, such as {out} and {%}. It
@@ -211,8 +206,8 @@ func (e *placeholderExpander) expandAndRun(launch launchSpec, v placeholder.Valu
 	if err != nil {
 		return e.newInvocationError(err.Error() + fullDiskHint(e.attempt, ""))
 	}
-	if len(strayFiles) > 0 && e.attempt.EmitNote != nil {
-		e.attempt.EmitNote(note.BesideOut.New("program", e.displayName, "files", summarizeStrayFiles(strayFiles, e.latestOut.name, v.FileName())))
+	if err := e.latestOut.adoptCompanions(strayFiles, e.step.GetOut() == workpb.OutUse_OUT_USE_RESULT); err != nil {
+		return e.newInvocationError(err)
 	}
 	return nil
 }
@@ -270,7 +265,7 @@ func (e *placeholderExpander) forwardOutArtifact(
 		single.DisplayName = cmp.Or(single.DisplayName, v.FormatItem())
 		return nil
 	case workpb.OutUse_OUT_USE_RESULT:
-		return e.attempt.ItemOutput.CopyFrom(made.folder, made.name)
+		return e.attempt.ItemOutput.CopyFrom(made.folder, made.name, made.companions)
 	}
 
 	for _, name := range made.files {

@@ -133,13 +133,9 @@ func (b *perItemBatch) setInputDir(folder *sandboxdir.Folder) {
 	b.baseLaunch.sharedInputDir = folder.Path(".")
 }
 
-// removeInputDir removes the folder that was passed to setInputDir, if there is one. It warns if the program has
-// written to that folder, as `sort {} >{.}.sorted` and `sed -i` do.
+// removeInputDir removes the folder that was passed to setInputDir, if there is one.
 func (b *perItemBatch) removeInputDir() {
-	if b.inputCopy != nil {
-		WarnOfDeletedFile(b.attempt, new(sandboxdir.WriteDetector).FindFile(b.inputDir, b.isDisposableInputEntry))
-		b.inputCopy = nil
-	}
+	b.inputCopy = nil
 	_ = b.inputDir.Discard() // ignore errors: the attempt's folder is removed later anyway
 	b.inputDir = nil
 	b.baseLaunch.sharedInputDir = ""
@@ -346,6 +342,9 @@ func (b *perItemBatch) runWithRetries(ctx context.Context, item inputItem, track
 		reason := ""
 		err := b.expandAndRun(b.baseLaunch, values, func(launch launchSpec) error {
 			if err := b.runOnce(ctx, &a, values, launch); err != nil {
+				return err
+			}
+			if err := b.checkInputCopyUntouched(); err != nil {
 				return err
 			}
 			return checkInput()

@@ -8,10 +8,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
@@ -67,7 +69,7 @@ func (b *perItemBatch) processFileItem(ctx context.Context, part processor.Part)
 				path, err = b.providePathToProgram(ctx, part)
 			}
 			if err == nil && b.inputDir != nil {
-				b.inputCopy, err = b.inputDir.Lstat(filepath.Base(path))
+				b.inputCopy, err = backdateCopy(path)
 			}
 			dir := placeholder.RelativeDir(part.Name, b.in.DirPlaceholderBase)
 			return placeholder.Values{WholeItem: []string{path}, IsFilePath: true, Dir: dir}, err
@@ -103,6 +105,35 @@ func (b *perItemBatch) providePathToProgram(ctx context.Context, part processor.
 		return part.UserPath, err
 	}
 	return part.Name, err
+}
+
+// backdateCopy prepares a new copy of an input for checkInputCopyUntouched, and describes it. File times are coarse, so
+// an edit right after the copy might otherwise leave the time unchanged.
+func backdateCopy(path string) (fs.FileInfo, error) {
+	if err := os.Chtimes(path, time.Time{}, time.Now().Add(-2*time.Second)); err != nil {
+		return nil, err
+	}
+	return os.Lstat(path)
+}
+
+// checkInputCopyUntouched fails an invocation that has edited the temporary copy of its input, or has written beside
+// it, as sed -i and `sort {} >{.}.sorted` do. That work would be deleted with the copy.
+func (b *perItemBatch) checkInputCopyUntouched() error {
+	if b.inputCopy == nil {
+		return nil
+	}
+
+	const keep = "write the result to standard output or to {out}"
+	switch name := new(sandboxdir.WriteDetector).FindFile(b.inputDir, b.isDisposableInputEntry); name {
+	case "":
+		return nil
+	case b.inputCopy.Name():
+		return b.newInvocationError("edited its input, which is a temporary copy, so the change would be deleted: " + keep +
+			"; if you don't need the edited file, remove it in the command")
+	default:
+		return b.newInvocationError(fmt.Sprintf("wrote %.100q beside the temporary copy of its input, where it would be deleted: %s; "+
+			"if you don't need the file, remove it in the command", name, keep))
+	}
 }
 
 // isDisposableInputEntry reports whether an entry of b.inputDir holds none of the program's work.

@@ -151,7 +151,6 @@ var noteCases = []struct {
 	{note.Misnamed, "--command gzip a.csv -o new/", nil},
 	{note.ChildKilled, "--shell --command 'sleep 1000 >&- 2>&- &' a.txt", nil},
 	{note.NeedsShell, "--command 'test $MILLRACE_ATTEMPT -gt 0' a.txt --retries 0", remediesThatPrint("")},
-	{note.PlaceholderInCode, "--each-line --command 'sed s/a/{line}/' a.txt", nil},
 	{note.GrepInStream, "--follow --dry-run --command 'grep a' a.txt", remediesThatPrint("a\n")},
 	{note.StatusOne, "--command 'grep c' a.txt --retries 0", remediesThatPrint("")},
 	{note.DeadLetter, "'SELECT v::INT v FROM input' a.csv", []remedyCase{{flagValue: "1", wantStdout: "v\n7\n"}}},

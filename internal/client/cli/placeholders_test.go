@@ -25,6 +25,18 @@ func TestPlaceholders_QuoteSpecialFileNames(t *testing.T) {
 	w.want(w.runProgram("xargs -I {{}} echo '<{{}}>'", "a*"), 0, "<3>\n")
 }
 
+func TestPlaceholders_InProgramTextNeverRunAsCode(t *testing.T) {
+	w := newWorkspace(t, fileContents{"letter": "Dear NAME\n", "names.txt": "AT&T\nx/;e touch ran #\n", "out/p": "kept\n"})
+	const fill = "sed 's/NAME/{}/' letter"
+	w.want(w.runProgram(fill, "--each-line", "names.txt"), 1, "", `sed could run "AT&T" as code`, "perl -spe")
+	w.want(w.runProgram("sed -n '/{}/p' letter", ":::", "x/wout"), 1, "", `contains "/"`)
+	w.wantFileContent("out/p", "kept\n")
+	w.changeFiles("test ! -e ran")
+
+	w.want(w.runProgram(fill, ":::", "Zoë de la Tour-Jones", "a.b@c.org"), 0, "Dear Zoë de la Tour-Jones\nDear a.b@c.org\n")
+	w.want(w.runProgram(`awk 'BEGIN { print "{}", 2 * {#} }'`, ":::", "in/a b.txt"), 0, "in/a b.txt 2\n")
+}
+
 func TestShell_BashEnablesPipefail(t *testing.T) {
 	w := newWorkspace(t, map[string]string{"job.yaml": `
 source: {lists: [{values: [a]}]}

@@ -752,9 +752,6 @@ var (
 	WaitsForPipe = defineKind("waits_for_pipe", Hint,
 		"the program starts only when standard input ends: if it handles each line independently, $1 runs it as the lines arrive",
 		setFieldWithFlag("follow", "{}", "follow", "true"))
-	PlaceholderInCode = defineKind("placeholder_in_code", Warning,
-		"$placeholder is inside the program text of $program, so a value can break that program or run as code: "+
-			"pass it as an argument instead, as in $example")
 	OwnBraces = defineKind("own_braces", Hint,
 		"{} is replaced before the program starts, and standard input is empty: write {{}} to pass literal braces to the program")
 	CheckArguments = defineKind("check_arguments", Hint,

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 )
 
 // A command is parsed once, and then expanded for each item. Outside a shell script, values simply become arguments.
@@ -33,6 +34,8 @@ type Command struct {
 	evaluatingProgram string
 	// shells lists the shells in the command, any of which may receive values.
 	shells []shellCall
+	// embeddedPlaceholders returns the placeholders inside the program text of an interpreter such as sed.
+	embeddedPlaceholders func() []embeddedPlaceholder
 }
 
 // ParseWithImplicitItem is like Parse, for a program that gets its item as arguments. If no placeholder refers to the
@@ -85,6 +88,7 @@ func Parse(argv []string, shell bool, names ColumnNames) (_ *Command, err error)
 
 	// Keep a copy for display, because prepareShellScripts changes the quoting.
 	c.originalWords = slices.Clone(c.executedWords)
+	c.embeddedPlaceholders = sync.OnceValue(func() []embeddedPlaceholder { return findEmbeddedPlaceholders(c.originalWords) })
 	return c, c.prepareShellScripts()
 }
 

@@ -15,6 +15,7 @@ import (
 //  - Programs such as eval and ssh parse their arguments again, so a value must not contain shell syntax.
 //  - Inside $((…)), a shell evaluates a variable's content, so a value must be an integer.
 //  - A script that uses anything but the syntax in safe_syntax.go is treated like eval.
+//  - Inside the program text of sed, awk, perl or Python, a value must not change the program; see program_text.go.
 //  - We can't see the code in a script file, so there we only refuse a command inside an array index or literal.
 
 // shellExpansionSyntax is a pattern for the syntax with which a shell can start a command inside a word.
@@ -41,6 +42,12 @@ func (c *Command) checkInjectionSafety(v Values) error {
 				}
 				values = append(values, value)
 			}
+		}
+	}
+
+	for _, embedded := range c.embeddedPlaceholders() {
+		if err := embedded.checkValue(v); err != nil {
+			return err
 		}
 	}
 

@@ -123,7 +123,9 @@ func FuzzCommand(f *testing.F) {
 		}
 		_ = ItemSchema{}.CheckCommand(text)
 		CheckPipelines([]string{"sh", "-c", text}, true, nil)
-		ColumnNames(nil).FindPlaceholderInProgramText(text)
+		for _, program := range []string{"sed", "awk", "perl -e", "python -c"} {
+			_, _ = expandArgv(append(strings.Fields(program), text), false, nil, Values{WholeItem: []string{value}})
+		}
 
 		dir.wantCanaryNeverRuns(t, shells[(len(text)+len(value))%len(shells)], generateScript(text[:min(len(text), 40)]), value)
 	})

@@ -6,37 +6,49 @@ import (
 	"testing"
 )
 
-func TestFindPlaceholderInProgramText(t *testing.T) {
-	for line, want := range map[string]string{
-		`python3 -c 'print({})'`: "{}", `python3 -c print({id})`: "{id}", `timeout 5 /bin/python3.12 -W error -uc "open('{/}')"`: "{/}",
-		`awk -F , -v n=1 '$1 == "{id}"' f`: "{id}", `perl -lne 'print "{}"'`: "{}", `perl -e 1 -e'print {1}'`: "{1}",
-		`cat f | sed -n s/a/{}/p`: "{}", `sed -i -e s/a/b/ --expression=s/a/{}/`: "{}", `sh -c "echo \$(sed 's/a/{}/')"`: "{}",
+func TestProgramText_AcceptsOnlyValuesThatStayData(t *testing.T) {
+	const code, text, anything = "/ :", "/_:", `/_:'&;$`
+	for script, accepted := range map[string]string{ // _ stands for a space that is accepted
+		`sed 's/a/{}/'`: "_:", `sed -n '/{}/p'`: "_:", `sed 's|a|{}|'`: text, `sed -E 's:[:]:{}:g'`: "/_", `sed '\:{}:d'`: "/_",
+		`sed 's/a\/b/c/;s/[^/]*/{}/'`: "_:", `sed '1i {}'`: text, `sed -n {}p`: code, `sed '1e echo {}'`: code, `sed 's/a/echo {}/e'`: ":",
+		`sed f -i -e s/a/b/ --expression=s/a/{}/`: "_:", `sed -i '' "s/$HOME/{}/" f`: "_:", `sed ':a;/{}/ba'`: "_:",
+		`awk -F , -v n=1 '$1 == "{}"' f`: text, `awk '$1 / 2 > {}'`: code, `awk '{ n++ } /{}/'`: "_:", `gawk -i inplace '$1 ~ /"/ && {}'`: code,
+		`perl -lne 'print "{}"'`: text, `perl -e 1 -e'print {}'`: code, `perl -pi -e 's/a/{}/'`: "_:", `perl -pe 's(a) :{}:'`: "/_",
+		`perl -ne 'print if /{}/'`: "_:", `perl -e '$s / 2; $" = $h{s} // {}'`: code, `perl -pe 's/a/{}/e'`: ":", `perl -e 'qx(ls {})'`: code,
+		`python3 -c 'print({})'`: code, `timeout 5 /bin/python3.12 -W error -uc "open('{}')"`: text,
+		`python3 -c 'print("""a " {}""")'`: text, `python3 -c 'print("", "\"", {})'`: code,
+		`sh -c "echo \$(sed 's/a/b/')"; cat f | sed s/a/{}/`: "_:", `x={}; y="$x"; sed "s/a/${y}/"`: "_:", `ssh host "sed s/a/{}/"`: ":",
 
-		`python3 -c 'print(1)' {} a/{}`: "", `python3 -c {}`: "", `python3 job.py -c a/{}`: "", `python3 -m job -c a/{}`: "",
-		`python3 -c 'print({{}}, {#}, {x})'`: "", `awk -v x={} '{print x}' a/{}`: "", `awk -f job.awk a/{}`: "", `sed -e s/a/b/ a/{}`: "",
-		`sed s/a/b/ a/{} >{out}.txt`: "", `perl job.pl -e a/{}`: "", `echo sed a/{}`: "", `sed -n 1p; cat a/{}`: "",
+		`python3 -c 'print(1)' {} a/{}`: anything, `python3 -c {}`: anything, `python3 job.py -c a/{}`: anything,
+		`python3 -m job -c a/{}`: anything, `python3 -c 'print({{}}, {#})' {}`: anything, `awk -v x={} '{print x}' a/{}`: anything,
+		`awk --assign x={} 1`: anything, `awk -f job.awk a/{}`: anything, `sed -e s/a/b/ -- a/{}`: anything, `sed -nfjob.sed a/{}`: anything,
+		`sed s/a/b/ a/{} >{}.txt`: anything, `perl job.pl -e a/{}`: anything, `echo sed a/{}`: anything, `sed -n 1p; cat a/{}`: anything,
+		`n=$(wc -l <{}); awk "NR < $n" {}`: anything,
 	} {
-		got := ""
-		if found := (ColumnNames{"id"}).FindPlaceholderInProgramText(line); found != nil {
-			got = found.Placeholder
-		}
-		if got != want {
-			t.Errorf("%s: got %q, want %q", line, got, want)
+		for _, c := range `/ :'&;$é7.-` {
+			want := strings.ContainsRune(strings.ReplaceAll(strings.ReplaceAll(accepted, " ", ""), "_", " ")+"é7.-", c)
+			if _, err := scriptArgvFor("dash", script, "a"+string(c)+"_b"); (err == nil) != want {
+				t.Errorf("%s with %q: got the error %v", script, c, err)
+			}
 		}
 	}
 }
 
-func TestFindPlaceholderInProgramText_VisitsEachScriptOnce(t *testing.T) {
-	options, substitutions := "true {}", "true {}"
-	for range 7 {
-		options = "sh" + strings.Repeat(" -o sh", 30) + " -c '" + strings.ReplaceAll(options, "'", `'"'"'`) + "'"
+func TestProgramText_ChecksParametersAndJoinedColumns(t *testing.T) {
+	values := Values{WholeItem: []string{"a&b"}}
+	if _, err := expandArgv([]string{"sh", "-c", `sed "s/a/$1/"`, "sh", "{}"}, false, nil, values); err == nil {
+		t.Error("a parameter can change the program")
 	}
-	for range 40 {
-		substitutions = `sh -c "$(` + substitutions + `)"`
+	values.WholeItem = []string{"import", "this"}
+	if _, err := expandArgv([]string{"python3", "-c", "x = 1; {}"}, false, nil, values); err == nil {
+		t.Error("two columns can form a statement")
 	}
-	for _, line := range []string{options, substitutions} {
-		if found := ColumnNames(nil).FindPlaceholderInProgramText(line); found != nil {
-			t.Errorf("got %v", found)
+}
+
+func TestProgramText_SearchEndsForHugeCommands(t *testing.T) {
+	for _, start := range []string{strings.Repeat("x=$x$x; ", 100), strings.Repeat("eval ", 10_000), strings.Repeat("sed ", 20_000)} {
+		if _, err := scriptArgvFor("dash", "x=a; "+start+"echo {}", "a"); err != nil {
+			t.Error(err)
 		}
 	}
 }
@@ -48,7 +60,7 @@ func TestSafeExamples_PassTheValueAsData(t *testing.T) {
 			continue
 		}
 		argv, err := scriptArgvFor("sh", "echo old | "+in.safeExample, value)
-		if err != nil || ColumnNames(nil).FindPlaceholderInProgramText(in.safeExample) != nil {
+		if err != nil {
 			t.Fatalf("%s is not accepted: %v", in.safeExample, err)
 		}
 		if got, err := exec.Command(argv[0], argv[1:]...).Output(); strings.TrimSpace(string(got)) != value {

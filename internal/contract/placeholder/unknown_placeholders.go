@@ -1,6 +1,7 @@
 package placeholder
 
 import (
+	"cmp"
 	"fmt"
 	"regexp"
 	"slices"
@@ -133,6 +134,8 @@ func (s ItemSchema) unknownPlaceholderError(text string) error {
 type shellWord struct {
 	text           []byte
 	inSingleQuotes []bool // for each byte of text, whether it was inside single quotes
+	// variables has the text for plain expansions such as $x, where it is known. It may be nil.
+	variables map[string]string
 }
 
 func wordTexts(words []shellWord) (texts []string) {
@@ -197,6 +200,10 @@ func (w *shellWord) appendParts(parts []syntax.WordPart) {
 			isSingleQuoted = true
 		case *syntax.Lit:
 			text = quoteUnescaper.Replace(p.Value)
+		case *syntax.ParamExp:
+			if isPlain := p.Param != nil && !p.Length && p.Exp == nil && p.Repl == nil && p.Slice == nil; isPlain {
+				text = cmp.Or(w.variables[p.Param.Value], standIn)
+			}
 		}
 		w.text = append(w.text, text...)
 		w.inSingleQuotes = append(w.inSingleQuotes, slices.Repeat([]bool{isSingleQuoted}, len(text))...)

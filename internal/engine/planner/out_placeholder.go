@@ -11,7 +11,6 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -79,10 +78,6 @@ func (b *stageBuilder) planPlaceholders(s *pb.Stage, step *workpb.CommandStep, c
 		step.Unchecked = s.GetCommand()
 	} else if err := items.CheckCommand(s.GetCommand()); err != nil {
 		return stepOutput{}, processor.Fatal("the command of stage %s %v", b.stageName, err)
-	}
-
-	if found := items.Columns.FindPlaceholderInProgramText(s.GetCommand()); found != nil {
-		b.addNote(note.PlaceholderInCode.New("placeholder", found.Placeholder, "program", found.Program, "example", found.SafeExample))
 	}
 
 	declared := s.GetCommandOptions().GetOutputFormat()

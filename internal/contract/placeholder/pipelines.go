@@ -339,7 +339,11 @@ func (f *pipelineFinder) wrap(stmt *syntax.Stmt, end syntax.Pos, check string) {
 	// If SIGPIPE kills bash itself, as it does in a loop of echo, the trap can't change the status that pipefail sees.
 	mayDieInBash := shellName(f.shell) == "bash" && !f.isExternalProgram(stmt)
 	before, after := " ( trap '"+check+"' EXIT; ", " ) "
-	if mayDieInBash || removesTrapPattern().MatchString(f.script[from:to]) {
+	switch {
+	case readsPreviousStatus(stmt): // setting the trap would change $?
+		before = " ( ( "
+		after = " ) && :; " + check + after
+	case mayDieInBash, removesTrapPattern().MatchString(f.script[from:to]):
 		before += "( "
 		after += ") "
 	}

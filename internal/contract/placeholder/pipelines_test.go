@@ -64,6 +64,9 @@ func TestCheckPipelines_ReportsFailures(t *testing.T) {
 			"f() { false | cat; }; f":                      "false 1",
 			"for i in 1; do false | cat; done":             "false 1",
 			"exec 2>/dev/null 9>lock; false | cat":         "false 1",
+			"true; cat missing$? | cat":                    "cat 1",
+			"(trap : EXIT; false) | cat":                   "1",
+			"case a in a) false | cat;; esac":              "false 1",
 			"false | cat & wait":                           "false 1",
 			"cat - missing <<E | cat # note\ntext\nE\n":    "cat 1",
 			"cat <<E\n$(false | cat)\nE\n":                 "false 1",
@@ -98,6 +101,8 @@ func TestCheckPipelines_KeepsCorrectScripts(t *testing.T) {
 			"(false || true) | wc -c":                                    "0",
 			"if false | false; then echo a; else echo b; fi":             "b",
 			"while false | false; do :; done; ! false | false":           "",
+			"sh -c 'exit 3'; echo $? | cat":                              "3",
+			"echo a | (sleep 0.2; cat) | cat & wait $!":                  "a",
 			"false | false; echo $?":                                     "1",
 			"false | false; if [ $? = 1 ]; then echo a; fi":              "a",
 			"x=$(false | false) || echo a":                               "a",
@@ -124,7 +129,7 @@ func TestCheckPipelines_AddsNothingToTheReadersInput(t *testing.T) {
 	if _, err := os.Stat("/proc/self/fd"); err != nil {
 		t.Skip(err)
 	}
-	if got, failure := runChecked(t, []string{"sh", "-c", "set -f; false | cat; echo \"$(true | caat)\""}); got != "\n" || failure == "" {
+	if got, failure := runChecked(t, []string{"sh", "-c", `set -f; echo $( (head -c 200000 /dev/zero; false) | wc -c)"$(true | caat)"`}); got != "200000\n" || failure == "" {
 		t.Errorf("got %q and the failure %q", got, failure)
 	}
 }
@@ -139,11 +144,12 @@ func TestCheckPipelines_AcceptsTheJobsStatuses(t *testing.T) {
 
 func TestCheckPipelines_RespectsBashsOwnChecks(t *testing.T) {
 	for script, want := range map[string]string{
-		"set -o pipefail; grep a /dev/null | cat; true; grep a /dev/null | cat": "exit status 1",
-		"false | cat; [[ ${PIPESTATUS[0]} = 1 ]]":                               "",
-		"shopt -s lastpipe; echo a | read x; [[ $x = a ]]":                      "",
-		"cat <(false | cat)": "false 1",
-		"time false |& cat":  "false 1",
+		"set -o pipefail; grep a /dev/null | cat":          "exit status 1",
+		"false | cat; echo ${PIPESTATUS[0]} | grep -q 1":   "",
+		"false | cat; [[ ${PIPESTATUS[0]} = 1 ]]":          "",
+		"shopt -s lastpipe; echo a | read x; [[ $x = a ]]": "",
+		"cat <(false | cat)":                               "false 1",
+		"time false |& cat":                                "false 1",
 	} {
 		if _, got := runChecked(t, []string{"bash", "-c", script}); got != want {
 			t.Errorf("%s: got the failure %q, want %q", script, got, want)

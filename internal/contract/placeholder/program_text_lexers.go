@@ -67,7 +67,8 @@ func (l *programLexer) skipLine(isText bool) {
 // skipDelimited skips text up to and including its closing delimiter. The opening one has been read, and nests if it is
 // a bracket. With hasClasses, a delimiter inside a character class such as [^/] doesn't count.
 func (l *programLexer) skipDelimited(opening, closing rune, hasClasses bool) {
-	depth, isEscaped, isInClass := 1, false, false
+	depth := 1
+	var isEscaped, isInClass bool
 	for depth > 0 && !l.isDone() {
 		l.surroundings[l.at] = surroundings{isText: true, delimiter: closing}
 		switch c := l.next(); {

@@ -17,8 +17,8 @@ func TestSandbox_ChecksPipelines(t *testing.T) {
 		return runStep(t, s, linesInput("a\n"))
 	}
 
-	got, err := run("cat - missing | wc -c")
-	if f := requireFailure(t, err, pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE); got != "2\n" || !strings.Contains(f.GetMessage(), "in which cat") {
+	got, err := run("head -qc 200000 /dev/zero missing | wc -c")
+	if f := requireFailure(t, err, pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE); got != "200000\n" || !strings.Contains(f.GetMessage(), "in which head") {
 		t.Errorf("got %q and %v", got, f)
 	}
 	if got, err := run("ls /proc/self/fd | xargs"); got != "0 1 2 3 8\n" || err != nil {

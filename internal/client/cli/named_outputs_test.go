@@ -48,8 +48,8 @@ func TestOutPlaceholder_IsStoredUnderOutputName(t *testing.T) {
 		w.want(w.runWithOutputName("mkdir {out}/sub; cp {} {out}/sub/"+inner, "folders", "{stem}", "in", "--overwrite"), 0, "")
 	}
 	w.wantFileTree("folders", "a/sub/new=a b/sub/new=b")
-	w.want(w.runWithOutputName("echo {reads} >{out}; : >{out}.bai", "rows", "{sample}.bam", "--each-line", "sheet.csv"), 0, "", "*.bam.bai")
-	w.wantFileTree("rows", "s1.bam=007 s2.bam=8")
+	w.want(w.runWithOutputName("echo {reads} >{out}; : >{out}.bai", "rows", "{sample}.bam", "--each-line", "sheet.csv"), 0, "")
+	w.wantFileTree("rows", "s1.bam=007 s1.bam.bai= s2.bam=8 s2.bam.bai=")
 	w.want(w.runWithOutputName("echo {2}", "values", "{1}/{#}", ":::", "p", "q", ":::", "r"), 0, "")
 	w.wantFileTree("values", "p/1=r q/2=r")
 	w.want(w.run("http://h/i.html?j\n", "run", "--each-line", "--command", "echo", "-o", "urls", "--output-name", "{name}"), 0, "")

@@ -37,13 +37,13 @@ func TestOutCompanions_NeverStayStale(t *testing.T) {
 func TestOutCompanions_FailTheInvocationIfTheyWouldBeLost(t *testing.T) {
 	w := newWorkspace(t, fileContents{"a.txt": "data\n"})
 	named := w.splitArgs("--shell a.txt --retries 0 --output-name {stem}.bam -o out/")
-	w.want(w.runProgram(copyWithIndex, "--shell", "a.txt"), 1, "", ".idx", "--output-name", "remove it in the command")
-	w.want(w.runProgram(copyWithIndex, "--shell", "a.txt", "--command", "cat {}"), 1, "", ".idx")
+	chained := w.splitArgs("--shell a.txt --retries 0 --command 'cat {}'")
+	w.want(w.runProgram(copyWithIndex, chained...), 1, "", ".idx", "--output-name", "remove it in the command")
 	w.want(w.runProgram("cp {} {out}; cp {} {out.}.bai", named...), 1, "", "a.bai", "{out}/NAME")
 	w.want(w.runProgram("cp {} {out}; ln -s /etc/passwd {out}.idx", named...), 1, "", "a link")
 
-	w.want(w.runProgram(copyWithIndex+"; rm {out}.idx", "--shell", "a.txt"), 0, "data\n")
-	w.want(w.runProgram("cp {} {out}; mkdir {out}.tmp; touch {out//}/.lock scratch", "--shell", "a.txt"), 0, "data\n")
+	w.want(w.runProgram(copyWithIndex+"; rm {out}.idx", chained...), 0, "data\n")
+	w.want(w.runProgram("cp {} {out}; mkdir {out}.tmp; touch {out//}/.lock scratch", chained...), 0, "data\n")
 }
 
 func TestUploadedInput_MustNotBeEditedOrWrittenBeside(t *testing.T) {
@@ -56,9 +56,10 @@ func TestUploadedInput_MustNotBeEditedOrWrittenBeside(t *testing.T) {
 	c.want(submit("printf x 1<>{}; echo done", "--shell"), 1, "", "edited its input")
 	c.wantFileContent("a.txt", "data\n")
 
-	for _, script := range []string{"sort {}", "sort {} >{.}.sorted; cat {.}.sorted; rm {.}.sorted", "mv {} {out}", "sh job.sh {}"} {
+	for _, script := range []string{"sort {}", "sort {} >{.}.sorted; cat {.}.sorted; rm {.}.sorted", "sh job.sh {}"} {
 		c.want(submit(script, "--shell"), 0, "data\n")
 	}
+	c.want(submit("mv {} {out}", "--command", "cat {}"), 0, "data\n")
 }
 
 func TestOutCompanions_AreDeliveredToBucket(t *testing.T) {

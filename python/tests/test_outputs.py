@@ -2,13 +2,12 @@
 
 import io
 import multiprocessing
-import warnings
 
 import numpy as np
 import pytest
 
 import millrace as mill
-from millrace._write_buffers import is_write_buffer
+from millrace._write_buffers import is_shared_array
 
 
 @pytest.fixture
@@ -16,26 +15,43 @@ def mapped(tmp_path):
     return np.memmap(tmp_path / "m.dat", "i8", "w+", shape=2)
 
 
-def test_is_write_buffer_accepts_only_shared_memory_and_empty_buffers(mapped):
+def test_is_shared_array_accepts_only_shared_memory(mapped):
     shared = np.frombuffer(multiprocessing.RawArray("d", 2))
-    assert all(map(is_write_buffer, [mapped, np.asarray(mapped)[1:], shared, io.StringIO()]))
-    reopened = [np.memmap(mapped.filename, "i8", mode) for mode in "rc"]
-    assert not any(
-        map(is_write_buffer, [*reopened, mapped.copy(), mapped + 1, np.zeros(2)[1:], io.BytesIO(b"a")])
-    )
+    assert all(map(is_shared_array, [mapped, np.asarray(mapped)[1:], shared]))
+    private = np.memmap(mapped.filename, "i8", "c")
+    assert not any(map(is_shared_array, [private, mapped.copy(), mapped + 1, np.zeros(2)[1:]]))
 
 
-def test_lost_writes_get_a_warning(mapped):
-    def fill(i, out=None):
-        (mapped if out is None else out)[i] = 7
+def test_write_to_copied_memmap_raises(tmp_path):
+    out = np.memmap(tmp_path / "out.bin", "int64", "w+", shape=4)
 
+    def f(i):
+        out[i] = i + 1
+
+    def fill(part, to=None):
+        (part if to is None else to)[0] = 7
+
+    for call in (
+        lambda: mill.map(f, range(4), quiet=True),
+        lambda: mill.map(fill, [0], args=[out]),
+        lambda: mill.map(fill, [out[::2]]),
+    ):
+        with pytest.raises(mill.JobError, match="destination is read-only"):
+            list(call())
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_copied_memmap_can_be_read(mapped):
+    mapped[:] = [3, 4]
+
+    def doubled(part):
+        own = part.copy()
+        own *= 2
+        return int(own[0] + mapped[1])
+
+    assert list(mill.map(doubled, [mapped[:1], mapped[1:]])) == [10, 12]
+
+
+def test_empty_buffer_gets_a_warning():
     with pytest.warns(UserWarning, match=r"`args\[0\]` .* writes to it are lost"):
-        mill.map(max, [0], args=[mapped]).close()
-    with pytest.warns(UserWarning, match="`mapped` of fill .* writes to it are lost"):
-        mill.map(fill, [0]).close()
-    with pytest.warns(UserWarning, match="an item .* writes to it are lost") as caught:
-        mill.map(len, [(0, mapped[:1]), (1, mapped[1:])]).close()
-    assert len(caught) == 1
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", UserWarning)
-        mill.map(len, [mapped.copy()]).close()
+        mill.map(max, [0], args=[io.StringIO()]).close()

@@ -148,9 +148,9 @@ class Unwritable(TypeError):
 
 
 class Unpickler(pickle.Unpickler):
-    """Unpickles an item. A persistent ID is a label in `shared`, or a set's type and sorted values."""
+    """Unpickles an item. A persistent ID is a label in `shared`, or a function and its arguments."""
 
     shared: Sequence[object]
 
     def persistent_load(self, pid: Any) -> object:
-        return find(self.shared, pid) if type(pid[0]) is str else pid[0](pid[1])
+        return find(self.shared, pid) if type(pid[0]) is str else pid[0](*pid[1:])

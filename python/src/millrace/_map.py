@@ -19,7 +19,7 @@ from . import _codec
 from ._errors import BadInput, FailedCall
 from ._job import Job, Target
 from ._program import snapshot_file
-from ._write_buffers import LOST_WRITES_WARNING, is_shared_array
+from ._write_buffers import is_shared_array, reduce_to_read_only
 
 if TYPE_CHECKING:
     from ._function import Function
@@ -136,8 +136,6 @@ class ItemWriter(_codec.Codec):
     Equal items must give the same file in each run, so that a key can continue their job.
     """
 
-    _has_warned = False
-
     def dumps(self, value: object) -> bytes:
         data = super().dumps(value)
         return self.dumps_any(value) if _PICKLED_SET.search(data) else data
@@ -148,11 +146,9 @@ class ItemWriter(_codec.Codec):
                 self.share(value)
         elif type(value) in (set, frozenset) and set(map(type, value)) == {str}:
             return type(value), sorted(value)
-        elif not self._has_warned and is_shared_array(value):
-            from ._pack import warn
-
-            self._has_warned = True
-            warn(f"an item or its part {LOST_WRITES_WARNING}")
+        elif is_shared_array(value):
+            function, arguments = reduce_to_read_only(value)
+            return function, *arguments
         return super().persistent_id(value)
 
     def encode_item(self, index: int, item: object) -> str:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from ._modules import is_installed
-from ._write_buffers import LOST_WRITES_WARNING, is_write_buffer
+from ._write_buffers import LOST_WRITES_WARNING, is_empty_buffer, is_shared_array, reduce_to_read_only
 
 PROTOCOL = 5
 _LARGE_BYTES = 10_000_000
@@ -88,7 +88,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
             if kind.__name__ == "SystemRandom":  # it has no state
                 return kind, ()
             self.copies_generator = True
-        self.copies_write_buffer |= is_write_buffer(value)
+        self.copies_write_buffer |= is_empty_buffer(value)
         if issubclass(kind, (type, FunctionType, _CACHED_FUNCTION)) and _is_in_script(value):
             self.script[value.__name__] = value
 
@@ -112,6 +112,13 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
         elif kind is FunctionType and imported_modules(value.__code__):  # an import may be relative
             self.imports.add(value.__globals__.get("__package__") or "")
         return reduced
+
+
+class _WorkerPickler(Pickler):
+    """Pickles for the workers. A function's identity comes from `Pickler`, which leaves arrays unchanged."""
+
+    def reducer_override(self, value: Any) -> Any:
+        return reduce_to_read_only(value) if is_shared_array(value) else super().reducer_override(value)
 
 
 def _reduce_helper(function: FunctionType) -> Any:
@@ -162,7 +169,7 @@ def pack(
     """Pickles a function with its arguments and some more values."""
     roots = [(name, function), ("args", args), ("kwargs", kwargs)]
     roots += [(getattr(value, "__name__", "an item"), value) for value in given]
-    pickler = Pickler()
+    pickler = _WorkerPickler()
     try:
         pickler.dump((function, args, kwargs, given))
     except Exception as error:

@@ -1,4 +1,4 @@
-"""Recognizes buffers that a function would write to. Each process gets a copy, so such writes are lost."""
+"""Handles buffers that a function would write to. Each process gets a copy, so such writes would be lost."""
 
 from __future__ import annotations
 
@@ -8,22 +8,24 @@ import sys
 from typing import Any
 
 LOST_WRITES_WARNING = (
-    "is a writable memmap, shared memory or an empty buffer, but each process gets a copy, so all writes to "
-    "it are lost. Return the values, or open its file in the function. If it is only read, pass a copy."
+    "is an empty buffer, but each process gets a copy, so all writes to it are lost. "
+    "Return the values, or create the buffer in the function."
 )
 
 
-def is_write_buffer(value: Any) -> bool:
-    """Reports whether a value is an empty buffer or a shared array."""
-    if type(value) in (io.StringIO, io.BytesIO):
-        return not value.getvalue()
-    return is_shared_array(value)
+def is_empty_buffer(value: Any) -> bool:
+    """Reports whether a value is an empty `StringIO` or `BytesIO`."""
+    return type(value) in (io.StringIO, io.BytesIO) and not value.getvalue()
+
+
+def reduce_to_read_only(array: Any) -> tuple[Any, ...]:
+    """Pickles an array so that a write to the copy raises an error. Workers may lack this package."""
+    return eval, ("array.setflags(write=False) or array", {"array": array.copy(order="K")})
 
 
 def is_shared_array(value: Any) -> bool:
-    """Reports whether a value is an array through which other processes see writes."""
-    kind = type(value)
-    if not (issubclass(kind, getattr(sys.modules.get("numpy"), "ndarray", ())) and value.flags.writeable):
+    """Reports whether a value is an array whose memory other processes can share, such as a memmap."""
+    if not issubclass(type(value), getattr(sys.modules.get("numpy"), "ndarray", ())):
         return False
     while getattr(value, "mode", "") != "c":  # a memmap that copies on write
         owner = value.obj if type(value) is memoryview else getattr(value, "base", None)

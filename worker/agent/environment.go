@@ -7,8 +7,8 @@ package agent
 import (
 	"cmp"
 	"context"
+	"errors"
 	"os"
-	"path/filepath"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -56,9 +56,10 @@ func (e EnvironmentMode) defaultVariables(job *workpb.JobContext) map[string]str
 
 type userCodeStep struct {
 	processor.Step
-	isOnCluster bool
-	defaultEnv  map[string]string
-	warning     *pb.Note // explains why this worker's results may differ from those of others; may be nil
+	isOnCluster  bool
+	defaultEnv   map[string]string
+	timeZoneFile string   // see Attempt.TimeZoneFile
+	warning      *pb.Note // explains why this worker's results may differ from those of others; may be nil
 }
 
 // Run runs a batch with the default variables. Every attempt reports the warning, because any attempt may be
@@ -69,45 +70,28 @@ func (s userCodeStep) Run(ctx context.Context, a *processor.Attempt, in processo
 	}
 	own := *a
 	own.DefaultEnv = s.defaultEnv
+	own.TimeZoneFile = s.timeZoneFile
 	own.IsOnCluster = s.isOnCluster
 	return s.Step.Run(ctx, &own, in, out)
 }
 
 // withDefaultEnv adds the default variables to a program or Python function, whose own variables are in jobEnv.
-func (a *Agent) withDefaultEnv(step processor.Step, job *workpb.JobContext, jobEnv map[string]string) processor.Step {
+func (a *Agent) withDefaultEnv(step processor.Step, job *workpb.JobContext, jobEnv map[string]string) (_ processor.Step, err error) {
 	s := userCodeStep{Step: step, isOnCluster: !a.config.IsSingleUser, defaultEnv: a.config.Environment.defaultVariables(job)}
 
 	zone := s.defaultEnv["TZ"]
 	_, setsZone := jobEnv["TZ"]
 	jobControlsZone := setsZone || jobEnv["TZDIR"] != ""
-	if !jobControlsZone && a.lacksTimeZoneFile(zone) {
-		// The note doesn't name the worker, because one note for each worker would crowd out the job's other notes.
-		s.warning = note.MissingTimeZone.New("zone", zone)
-		a.logger.Info("the job's time zone has no file on this machine", "job", job.GetJobId(), "time_zone", zone)
-	}
-	return s
-}
-
-// lacksTimeZoneFile reports whether the C library would silently fall back to UTC for a zone. time.LoadLocation can't
-// answer that, because it also finds the zones that are built into this binary.
-func (a *Agent) lacksTimeZoneFile(zone string) bool {
-	if zone == "" || zone == "UTC" || zone == "Etc/UTC" {
-		return false
+	if jobControlsZone || !a.lacksTimeZoneFile(zone) {
+		return s, nil
 	}
 
-	folder := "/usr/share/zoneinfo"
-	for _, entry := range a.sandbox.Environ() {
-		if other, ok := strings.CutPrefix(entry, "TZDIR="); ok {
-			folder = cmp.Or(other, folder)
-		}
+	s.timeZoneFile, err = writeTimeZoneFile(a.tempFolder.Path(), zone)
+	if err != nil {
+		return nil, errors.Join(err, step.Close())
 	}
-
-	// The name comes from a client, which must not learn whether files exist outside the folder.
-	if !filepath.IsLocal(zone) {
-		return true
-	}
-	_, err := os.Stat(filepath.Join(folder, zone))
-	return err != nil
+	s.defaultEnv["TZ"] = ":" + s.timeZoneFile
+	return s, nil
 }
 
 // withBuildMismatchWarning makes a Go function warn if another build has planned its job. The function still runs,

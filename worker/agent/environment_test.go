@@ -44,24 +44,20 @@ func TestEnvironment_SetsDefaultVariables(t *testing.T) {
 		zone        string
 		jobEnv      map[string]string
 		want        string
-		warns       bool
 	}{
-		"cluster":       {agent.ClusterEnvironment, "Europe/Vienna", nil, "Europe/Vienna C.UTF-8 unset unset 0", true},
-		"no zone":       {agent.ClusterEnvironment, "", nil, "UTC C.UTF-8 unset unset 0", false},
-		"overridden":    {agent.ClusterEnvironment, "Europe/Vienna", overrides, "EST5 POSIX unset POSIX random", false},
-		"local":         {agent.UserEnvironment, "Europe/Vienna", nil, "JST-9 C de C 7", false},
-		"explicit zone": {agent.UserEnvironmentInJobZone, "Europe/Vienna", nil, "Europe/Vienna C de C 7", true},
+		"cluster":       {agent.ClusterEnvironment, "Europe/Vienna", nil, "+0100 C.UTF-8 unset unset 0"},
+		"no zone":       {agent.ClusterEnvironment, "", nil, "+0000 C.UTF-8 unset unset 0"},
+		"overridden":    {agent.ClusterEnvironment, "Europe/Vienna", overrides, "-0500 POSIX unset POSIX random"},
+		"local":         {agent.UserEnvironment, "Europe/Vienna", nil, "+0900 C de C 7"},
+		"explicit zone": {agent.UserEnvironmentInJobZone, "Europe/Vienna", nil, "+0100 C de C 7"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			grant := commandGrant(1, "sh", "-c", "cat; for v in TZ LANG LANGUAGE LC_ALL PYTHONHASHSEED; do printenv $v || echo unset; done")
+			grant := commandGrant(1, "sh", "-c", "cat; date -d @0 +%z; for v in LANG LANGUAGE LC_ALL PYTHONHASHSEED; do printenv $v || echo unset; done")
 			grant.JobContexts[0].Spec.TimeZone = c.zone
 			grant.JobContexts[0].Spec.Stages[0].CommandOptions = &pb.CommandOptions{Env: c.jobEnv}
 			done := runOnNewWorker(t, grant, func(config *agent.Config) { config.Environment = c.environment })
 			if got := strings.ReplaceAll(string(done.GetOutput().GetInlineData()), "\n", " "); !strings.Contains(got, "a b "+c.want+" ") {
 				t.Errorf("the program printed %q, want %q", got, c.want)
-			}
-			if n := note.MissingTimeZone.FindIn(done.GetCounters().GetNotes()); (n != nil) != c.warns {
-				t.Errorf("the warning is %v, want one: %v", n, c.warns)
 			}
 		})
 	}

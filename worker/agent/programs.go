@@ -71,7 +71,7 @@ func (a *Agent) newCommandStep(job *workpb.JobContext, step *workpb.Step) (proce
 	pooled := a.processPool.NewPooledStep(job, step, func(gpus []string) processor.Step {
 		return command.New(step.GetCommand(), a.sandbox.ForUser(job.GetUser(), gpus))
 	})
-	return a.withDefaultEnv(pooled, job, step.GetCommand().GetOptions().GetEnv()), nil
+	return a.withDefaultEnv(pooled, job, step.GetCommand().GetOptions().GetEnv())
 }
 
 // newPythonStep makes the step of a Python function.
@@ -83,7 +83,7 @@ func (a *Agent) newPythonStep(job *workpb.JobContext, step *workpb.Step) (proces
 	pooled := a.processPool.NewPooledStep(job, step, func(gpus []string) processor.Step {
 		return python.New(function, a.sandbox.ForUser(job.GetUser(), gpus))
 	})
-	return a.withDefaultEnv(pooled, job, function.GetOptions().GetEnv()), nil
+	return a.withDefaultEnv(pooled, job, function.GetOptions().GetEnv())
 }
 
 // detectAsyncFunction asks Python whether a stage's function is async. Python runs with the same permissions and

@@ -5,7 +5,6 @@ import (
 	"os/exec"
 	"testing"
 
-	"github.com/millrace/millrace/internal/contract/note"
 )
 
 func TestEnvironment_LocalRunSetsTZOnlyIfSpecified(t *testing.T) {
@@ -30,7 +29,6 @@ func TestEnvironment_SandboxedProgramUsesJobTimeZone(t *testing.T) {
 	c.extraEnv = c.clientCommand().Env
 	const submit = "submit --wait --time-zone Asia/Kathmandu --command 'date +%z' a.txt"
 	c.want(c.runLine(submit), 0, "+0545\n")
-	c.runAndWantNoNote(submit, note.MissingTimeZone)
 }
 
 func TestEnvironment_PythonGetsJobTimeZoneAndHashSeed(t *testing.T) {

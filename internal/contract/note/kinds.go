@@ -78,9 +78,6 @@ var (
 			"job: have your code read them from a folder that the workers can access")
 	ReusedProcess = defineKind("reused_process", Warning,
 		"the job reused a process that an earlier job kept warm, with the models and variables that it had loaded")
-	MissingTimeZone = defineKind("missing_time_zone", Warning,
-		"a worker has no file for the time zone $zone, so its programs and Python functions may use UTC instead: "+
-			"install tzdata on every machine, and check the zone's spelling")
 	MixedBuilds = defineKind("mixed_builds", Warning,
 		"the job was planned by build $planned, but its Go functions ran on build $build, "+
 			"so the result may mix two versions of your code: to choose one build, give its workers and the job the same --label")

@@ -314,6 +314,9 @@ type Attempt struct {
 	// DefaultEnv replaces variables that a new process would inherit from the worker, and an empty value removes
 	// the variable. The job's own variables take precedence. The map must not be changed.
 	DefaultEnv map[string]string
+	// TimeZoneFile is the worker's own file to which TZ in DefaultEnv refers, and which a sandbox must therefore show.
+	// It is empty if the host has a file for the zone.
+	TimeZoneFile string
 	// Params are the job's parameters. They must not be changed.
 	Params map[string]string
 	// TempDir returns the attempt's temporary folder, and creates it on the first call.

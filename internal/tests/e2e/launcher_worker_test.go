@@ -110,7 +110,7 @@ func TestLauncher_WorkersLastLogLineExplainsFailure(t *testing.T) {
 	}
 }
 
-func TestQuery_UsesEmbeddedTimeZones(t *testing.T) {
+func TestQueriesAndPrograms_UseEmbeddedTimeZones(t *testing.T) {
 	needSQL(t)
 	hide := strings.Fields("--dev-bind / / --tmpfs /usr/share/zoneinfo --setenv GOROOT /missing")
 	if err := exec.Command("bwrap", append(hide, "true")...).Run(); err != nil {
@@ -120,4 +120,11 @@ func TestQuery_UsesEmbeddedTimeZones(t *testing.T) {
 	w.binary = "bwrap"
 	got := w.run(append(hide, millraceBinary, "run", "-q", "--time-zone", "Asia/Kolkata", "--sql", "SELECT t, hour(t) AS h FROM input", "t.csv")...)
 	w.wantSuccess(got, "t,h\n2024-07-01 17:30:00+05:30,17\n")
+
+	run := append(hide, millraceBinary, "run", "-q", "--time-zone", "Asia/Tokyo")
+	w.wantSuccess(w.run(append(run, "--command", "date -d @{} +%H:%M", ":::", "0")...), "09:00\n")
+
+	needTool(t, "python3", "Debian's python3")
+	w.write("f.py", "import time\ndef f(r): return f\"{r['t'].hour} {time.localtime(0).tm_hour}\"\n")
+	w.wantSuccess(w.run(append(run, "--sql", "FROM input", "--python", "f.py:f", "--output-format", "lines", "t.csv")...), "21 9\n")
 }

@@ -268,7 +268,9 @@ func (p *program) diagnoseFailedExit(proc *process) *processor.Failure {
 	}
 
 	// A failure inside a pipeline comes first, because it may be the reason why the pipeline's last program has failed.
-	culprit, code, signal := p.displayName, proc.waitStatus.ExitStatus(), proc.exitSignal()
+	culprit := p.displayName
+	code := proc.waitStatus.ExitStatus()
+	signal := proc.exitSignal()
 	remedy := ""
 	if failed := proc.pipelineFailure; failed != nil && signal == 0 {
 		culprit += " has a pipeline in which " + cmp.Or(failed.Program, "a program")
@@ -371,6 +373,7 @@ func (p *program) startProcess(a *processor.Attempt, in processor.Input, launch 
 		return nil, err
 	}
 	instance.SetSharedDirs(launch.sharedInputDir, launch.outFolder, moduleRoot)
+	instance.SetTimeZoneFile(a.TimeZoneFile)
 	env := p.buildEnv(a, in, instance, launch.envMarker)
 	if moduleRoot != "" {
 		env = append(env, "MILLRACE_MODULE_ROOT="+moduleRoot)

@@ -159,8 +159,15 @@ def zone(name: str) -> datetime.tzinfo | None:
     try:
         if name[0] in "+-":
             return datetime.datetime.strptime(name, "%z").tzinfo
+        import os
         import zoneinfo
 
+        # On a host without time zone data, TZ names a file that the worker has written.
+        own = os.environ.get("TZ", "")
+        if own.startswith(":/") and own.endswith("/" + name):
+            folder = own[1 : -len(name) - 1]
+            if folder not in zoneinfo.TZPATH:
+                zoneinfo.reset_tzpath([*zoneinfo.TZPATH, folder])
         return zoneinfo.ZoneInfo(name)
     except (ImportError, LookupError, OSError, ValueError):
         return datetime.timezone.utc

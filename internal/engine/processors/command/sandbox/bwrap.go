@@ -88,8 +88,10 @@ func (iso *Isolator) bwrapArgs(inst *Instance, uploadDir, sideTableDir string) [
 			all = append(all, "--bind", path, path)
 		}
 	}
-	if sideTableDir != "" {
-		all = append(all, "--ro-bind", sideTableDir, sideTableDir)
+	for _, path := range []string{sideTableDir, inst.timeZoneFile} {
+		if path != "" {
+			all = append(all, "--ro-bind", path, path)
+		}
 	}
 	return append(all, "--remount-ro", "/")
 }

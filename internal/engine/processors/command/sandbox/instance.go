@@ -24,7 +24,8 @@ type Instance struct {
 	initProcess       *os.Process        // the sandbox's first process; nil except at LevelFull, and before Start
 	triggerGuard      func()             // makes the guard kill the program's processes; nil except at LevelLandlock
 
-	sharedDirs []string // the extra folders that were passed to SetSharedDirs
+	sharedDirs   []string // the extra folders that were passed to SetSharedDirs
+	timeZoneFile string   // see SetTimeZoneFile
 
 	homeWriteDetector sandboxdir.WriteDetector // searches the home folder
 }
@@ -91,6 +92,14 @@ func (inst *Instance) FindFileLeftInHome() string {
 func (inst *Instance) SetSharedDirs(folders ...string) {
 	if inst != nil {
 		inst.sharedDirs = folders
+	}
+}
+
+// SetTimeZoneFile lets the program read the file that its TZ names. It ignores an empty path. Call it before
+// PrepareCommand.
+func (inst *Instance) SetTimeZoneFile(path string) {
+	if inst != nil {
+		inst.timeZoneFile = path
 	}
 }
 

@@ -78,7 +78,7 @@ func (inst *Instance) landlockGrants(uploadDir, sideTableDir string) (grants []l
 	add(landlock.List, etcDir)
 	add(landlock.ReadIfPublic, iso.publicEtcFiles...)
 	add(landlock.Read, iso.visiblePaths...)
-	add(landlock.Read, "/proc", sideTableDir)
+	add(landlock.Read, "/proc", sideTableDir, inst.timeZoneFile)
 	add(landlock.ReadWrite, slices.Concat(iso.writableRoots, commonDevices, iso.gpuDevices, inst.sharedDirs)...)
 	add(landlock.ReadWrite, inst.privateDir.Path("."), iso.userCacheDir, uploadDir)
 	for _, path := range iso.readableMounts {

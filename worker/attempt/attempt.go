@@ -168,6 +168,9 @@ func (r *Runner) runLease(
 		return err
 	}
 
+	if err := progress.checkNoLossAdmitted(); err != nil {
+		return err
+	}
 	return progress.checkBadRecordLimit(lease.GetDeadLetterBudget())
 }
 

@@ -46,6 +46,7 @@ type ProgressTracker struct {
 	streamBatches    *workpb.StreamBatches
 	customCounters   map[string]int64
 	notes            []*pb.Note
+	admittedLoss     *pb.Note // a note that forbids success; nil if there was none
 
 	// These fields enforce the limit on bad records; see progress_bad_records.go.
 	badRecordSamples          []*pb.BadRecord
@@ -176,6 +177,19 @@ func (p *ProgressTracker) addNote(n *pb.Note) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.notes = note.MergeAttemptNotes(p.notes, n)
+	if note.ForbidsSuccess(n) {
+		p.admittedLoss = n
+	}
+}
+
+// checkNoLossAdmitted fails an attempt that has emitted a note which forbids success.
+func (p *ProgressTracker) checkNoLossAdmitted() error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.admittedLoss != nil {
+		return processor.FatalWithNote(p.admittedLoss)
+	}
+	return nil
 }
 
 // addToCustomCounter adds delta to a custom counter. If there are too many counters already, a new name is ignored.

@@ -91,7 +91,6 @@ var noteCases = []struct {
 	{note.SkippedComments, "'SELECT count(*) n FROM input' comment.csv --max-bad 1", remediesThatPrint("n\n3\n")},
 	{note.SkippedFolderNames, "'SELECT k FROM input' hive", remediesThatPrint("k\n5\n")},
 	{note.SkippedHidden, "--command cat in", nil},
-	{note.StaleHint, "'FROM input' ice", nil},
 	{note.SkippedCompanions, "'FROM input' export", nil},
 	{note.SkippedSpecial, "--command cat in", nil},
 	{note.SkippedExisting, "--command cat a.csv -o done --output-name {name} --skip-existing", nil},
@@ -163,13 +162,8 @@ var setupsByNoteKind = map[*note.Kind]func(*workspace){
 	note.DroppedNanoseconds: func(w *workspace) {
 		w.writeFile("late.csv", csvWithValuesAfterSample("2026-01-02 10:00:00.123456", "2026-01-02 10:00:00.123456789"))
 	},
-	note.Restarted:       func(w *workspace) { w.writeFile("late.csv", csvWithValuesAfterSample("2000", "01220")) },
-	note.SkippedExisting: func(w *workspace) { w.want(w.runWithOutputName("cat", "done", "{name}", "a.csv"), 0, "") },
-	note.StaleHint: func(w *workspace) {
-		const table = `{"format-version":1,"location":"ice","schema":{"type":"struct","fields":[{"id":1,"name":"n","type":"int"}]}}`
-		w.writeFile("ice/metadata/00001-a.metadata.json", table)
-		w.writeFile("ice/metadata/00002-b.metadata.json", table)
-	},
+	note.Restarted:          func(w *workspace) { w.writeFile("late.csv", csvWithValuesAfterSample("2000", "01220")) },
+	note.SkippedExisting:    func(w *workspace) { w.want(w.runWithOutputName("cat", "done", "{name}", "a.csv"), 0, "") },
 	note.SkippedSpecial:     func(w *workspace) { w.makeFIFO("in/pipe") },
 	note.UnpackedInput:      func(w *workspace) { w.writeFile("a.gz", w.mustStdout(w.runProgram("gzip", "a.txt"))) },
 	note.SkippedHeader:      func(w *workspace) { w.writeFile("ids.csv", "id\n1\n") },

@@ -9,7 +9,8 @@ import (
 // first remedy. For example, the remedy readAsCSV is shown as "--format csv", and also tells API clients to set
 // source.format. remedy.go defines how remedies are built, and layout.go how a long text is broken into lines.
 //
-// docs/reference/notes.md repeats these texts, and every kind must be provoked by some test.
+// losses.go declares which kinds admit that a result may be wrong. docs/reference/notes.md lists the kinds, and every
+// kind must be provoked by some test.
 
 // The severities, which note.proto explains.
 const (
@@ -111,9 +112,6 @@ var (
 		"guessed $type for the column $column, which has nanoseconds ($1 changes that)", withUserValue(setField("source.types", "")))
 	Restarted = defineKind("restarted", Warning,
 		"started again: $reasons; $1 avoids the second run", combineRemedies(setField("source.types", "$types"), setTimeFormat))
-	DifferentFolders = defineKind("different_folders", Warning,
-		"the data root $root is a different folder on $hosts, so the job may miss files or write its output to only one of them: "+
-			"unless they are identical copies, mount a shared file system there and restart the workers, or select one host with --label")
 	SeparateDataRoot = defineKind("separate_data_root", Remark,
 		"The data root $root is a different folder on $hosts. Jobs that use it should select the workers of one folder with --label.")
 	HostPassedOver = defineKind("host_passed_over", Warning,
@@ -266,13 +264,6 @@ var (
 		setField("source.hive_partitioning", "true"))
 	SkippedHidden = defineKind("skipped_hidden", Warning,
 		"skipped $files $file: names that begin with _ or . are read only if the path or pattern has that character, or with --hidden")
-	StaleHint = defineKind("stale_hint", Warning,
-		"the version hint of $name points to $hinted, so rows of the newer $newer may be missing: read the table through its "+
-			"catalog. You can also specify the newer file instead of the folder, unless that file is from a failed commit")
-	UncommittedFiles = defineKind("uncommitted_files", Warning,
-		"$folder is the output of a Spark stream, and its log _spark_metadata is ignored, "+
-			"so files that the stream has not committed may cause duplicate rows: use Spark to copy the folder's rows to another "+
-			"folder; or have the stream write a Delta or Iceberg table")
 	SkippedCompanions = defineKind("skipped_companions", Warning, "skipped $files $file")
 	SkippedLinks      = defineKind("skipped_links", Warning, "skipped $links, the first because $reason")
 	SkippedSpecial    = defineKind("skipped_special", Warning, "skipped $files $file")
@@ -412,9 +403,6 @@ var (
 		ifChangedAdd, addOverwriteFlag)
 	WaitingInput = defineKind("waiting_input", Warning,
 		"$what may not be completely written yet, so it is left for the next run")
-	SampledFiles = defineKind("sampled_files", Notice,
-		"$files $file, was touched but has the same size, start and end, so it counts as unchanged: "+
-			"an edit in the middle of the file would be missed")
 	SkippedChanged = defineKind("skipped_changed", Warning, "skipped $files $file, as specified by --if-changed")
 	AddedTwice     = defineKind("added_twice", Warning,
 		"reading $files $file, again from the start, as specified by --if-changed, so the output gets the "+
@@ -464,10 +452,6 @@ var (
 			"table; add $1 once if all of its rows are new; or run once with $2"+rebuildCautionText, ifChangedKeep, addOverwriteFlag)
 	UnseenChanges = defineKind("unseen_changes", Notice,
 		"later runs read the rows of $table whose $column is $range: they don't see deleted rows, $unseen")
-	CursorFell = defineKind("cursor_fell", Warning,
-		"earlier runs have read $table up to $column = $value, but it now has only smaller values: "+
-			"new rows below that value are not read; if the database was restored from a backup, choose another $1, or run once with $2"+rebuildCautionText,
-		useOtherOutput, addOverwriteFlag)
 	CursorAhead = defineKind("cursor_ahead", Notice,
 		"earlier runs have read $name up to $column = $value, which is in the future according "+
 			"to the database's clock and time zone, so all rows are read again")

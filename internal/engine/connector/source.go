@@ -176,8 +176,6 @@ type Listing struct {
 	// NothingNewDetail is set if an incremental job has no input. It completes the message that nothing is new, as in
 	// "in 12 files".
 	NothingNewDetail string
-	// HasDeferredInput means that some input waits for a decision of the user. The source has reported this in a note.
-	HasDeferredInput bool
 	// PreviouslyFailedCount is the number of Fragments, at the end of the list, that lie in
 	// IncrementalFileSettings.FailedRangeBounds.
 	PreviouslyFailedCount int

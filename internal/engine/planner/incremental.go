@@ -179,7 +179,6 @@ func (p *planner) prepareNewInput(ctx context.Context, r connector.ListRequest) 
 
 	listing := p.source.listing
 	part := p.source.connector.BookmarkSectionName
-	p.plan.LeavesInput = p.plan.LeavesInput || listing.HasDeferredInput
 	p.bookmark.ReplaceableFiles = append(p.bookmark.ReplaceableFiles, listing.ReplaceableOutputs...)
 	if listing.NextPosition != nil {
 		p.bookmark.ReplacePart(part, listing.NextPosition)

@@ -90,7 +90,6 @@ func (p *planner) selectNewValues(ctx context.Context) (*bookmarkpb.NewValues, e
 	case selection.HashCount() > maxKnownValues:
 		return nil, processor.Fatal("an incremental job can track at most %d values: use another output or --key for the new ones", maxKnownValues)
 	case selection.DeferredRecords > 0:
-		p.plan.LeavesInput = true
 		p.addNote(note.MoreFiles.New("files", note.FormatCount(selection.DeferredRecords, "new value"), "most", fmt.Sprintf("%d MiB of them", maxNewValueBytes>>20)))
 	}
 
@@ -165,7 +164,6 @@ func (p *planner) addValuesToSelection(
 		p.addNote(note.AdoptedOutputs.New("outputs", note.FormatCountSuchAs(n, "existing output", "existing outputs"), "name", adopted[0].Name))
 	}
 	if n := len(stale); n > 0 {
-		p.plan.LeavesInput = true
 		p.addNote(note.OlderOutputs.New("items", note.FormatCountSuchAs(n, "value", "values"), "item", stale[0].ItemDescription, "name", stale[0].Name))
 	}
 	return len(adopted) > 0, err

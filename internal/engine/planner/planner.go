@@ -235,6 +235,7 @@ func (p *planner) planOnce(ctx context.Context) (*workpb.Plan, error) {
 	if err == nil {
 		p.warnOfUnparsedColumns()
 	}
+	p.plan.LeavesInput = p.plan.LeavesInput || slices.ContainsFunc(p.plan.GetNotes(), note.ForbidsSuccess)
 	p.warnOfDeletedInputFiles(ctx, err) // do this before planEmptyRun, whose commit deletes the list of known files
 	if errors.Is(err, errNoNewInput) {
 		err = p.planEmptyRun(ctx)

@@ -182,31 +182,18 @@ func checkPrefixesUnchanged(ctx context.Context, selection *bookmarkpb.FileSelec
 	})
 }
 
-// warnInputDeferred reports input that the job leaves unread until the user decides what to do. It adds the note, and
-// marks the job as partial.
-func (s *incrementalSelector) warnInputDeferred(n *pb.Note) {
-	s.AddNote(n)
-	s.result.HasDeferredInput = true
-}
-
 // incrementalListing is the listing of an input that gets new files.
 type incrementalListing struct {
 	*source.InputFolderSet
 	files []*workpb.Fragment
-	// hasDeferredInput means that some files are left out until the user renames them.
-	hasDeferredInput bool
 }
 
 // ensureSourceListed sets s.sourceListing, unless it is already set.
 func (s *incrementalSelector) ensureSourceListed(ctx context.Context) (err error) {
 	if s.sourceListing == nil {
 		s.sourceListing, err = s.listSourceFiles(ctx)
-		if err != nil {
-			return err
-		}
 	}
-	s.result.HasDeferredInput = s.sourceListing.hasDeferredInput
-	return nil
+	return err
 }
 
 // listSourceFiles lists each of a source's files once. It skips the paths that no job can read, and the job's own
@@ -238,7 +225,6 @@ func (s *incrementalSelector) listSourceFiles(ctx context.Context) (*incremental
 			"file", strconv.Quote(brokenLinks[0])))
 	}
 	if n := len(misnamed); n > 0 {
-		l.hasDeferredInput = true
 		count := note.FormatCountSuchAs(n, "file whose path is not UTF-8", "files whose paths are not UTF-8")
 		s.AddNote(note.MisnamedFiles.New("files", count, "file", strconv.Quote(misnamed[0])))
 	}

@@ -48,7 +48,7 @@ func (s *incrementalSelector) warnPossibleDuplicates() {
 			"file", some[0].name()))
 	default:
 		old := location.Base(some[0].DuplicateOf.GetPath())
-		s.warnInputDeferred(note.MayRepeat.New("files", note.FormatCountSuchAs(len(some), "file", "files"),
+		s.AddNote(note.MayRepeat.New("files", note.FormatCountSuchAs(len(some), "file", "files"),
 			"file", some[0].name(), "old", old))
 	}
 }

@@ -81,7 +81,7 @@ func (s *incrementalSelector) reconcileWithOutputs(ctx context.Context, compared
 			"name", upToDate[0].Name))
 	}
 	if n := len(stale); n > 0 {
-		s.warnInputDeferred(note.OlderOutputs.New("items", note.FormatCountSuchAs(n, "file", "files"),
+		s.AddNote(note.OlderOutputs.New("items", note.FormatCountSuchAs(n, "file", "files"),
 			"item", stale[0].ItemDescription, "name", stale[0].Name))
 	}
 	return dirFolder, nil

@@ -357,7 +357,7 @@ func (s *incrementalSelector) warnAboutFileChanges() {
 		how = "grown"
 	}
 	files := note.FormatCountSuchAs(len(some), "file that has "+how, "files that have "+how)
-	s.warnInputDeferred(s.noteKindOfferingReplace(kind).New("files", files, "file", some[0].name(), "again", s.rereadSizeText))
+	s.AddNote(s.noteKindOfferingReplace(kind).New("files", files, "file", some[0].name(), "again", s.rereadSizeText))
 }
 
 // warnEmptiedFiles reports the known files that are empty now, and whose old records the output still has.
@@ -386,7 +386,7 @@ func (s *incrementalSelector) warnEmptiedFiles(missing []*bookmarkpb.KnownFile) 
 	if s.settings.HasRunningTotals {
 		kind = note.ChangedInTotals
 	}
-	s.warnInputDeferred(kind.New("files", note.FormatCountSuchAs(len(s.emptiedPaths), "file that was emptied", "files that were emptied"),
+	s.AddNote(kind.New("files", note.FormatCountSuchAs(len(s.emptiedPaths), "file that was emptied", "files that were emptied"),
 		"file", name))
 }
 
@@ -413,7 +413,7 @@ func (s *incrementalSelector) deferFilesOverLimit(maxFiles int) {
 		for _, c := range all[maxFiles:] {
 			c.action = actionDefer
 		}
-		s.warnInputDeferred(note.MoreFiles.New("files", note.FormatCount(int64(len(all)-maxFiles), "new file"),
+		s.AddNote(note.MoreFiles.New("files", note.FormatCount(int64(len(all)-maxFiles), "new file"),
 			"most", strconv.Itoa(maxFiles)))
 	}
 }

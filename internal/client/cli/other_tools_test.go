@@ -5,6 +5,8 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
+
+	"github.com/millrace/millrace/internal/contract/note"
 )
 
 // runPythonScript writes files with pandas and pyarrow.
@@ -117,6 +119,7 @@ func TestSpark_ReadsOnlyCommittedFilesOfStream(t *testing.T) {
 	} {
 		w.want(w.runLine(args), 0, want)
 	}
+	w.runAndWantNoNote(sum+"s", note.SkippedHidden)
 	w.want(w.runLine(sum+"s/k=1/part-0.csv s/k=1/part-1.csv"), 1, "", "part-1.csv", "has not committed it")
 
 	w.writeFile("s/_spark_metadata/3", "v1"+entry("k=1/part-1.csv", "add"))

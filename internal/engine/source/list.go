@@ -244,7 +244,8 @@ func (w *fileWalker) warnSkippedPaths(list []*workpb.Fragment, nameOf func(path 
 
 	paths := map[bool][]string{} // keyed by whether the path is hidden
 	for path, isHidden := range w.skippedPaths {
-		if filepath.Base(path) != ".DS_Store" { // macOS puts this file into any folder, and it is never data
+		// Neither is ever data: macOS puts .DS_Store into any folder, and the listing has read Spark's log.
+		if name := filepath.Base(path); name != ".DS_Store" && name != sparkStreamOutputFormat.logFolder {
 			paths[isHidden] = append(paths[isHidden], path)
 		}
 	}

@@ -178,8 +178,11 @@ func (l *Ledger) findDifferentListing(batch *batch, listing folderListing) (file
 	for _, failed := range batch.ineligibilities {
 		worker := l.fleet.Get(failed.worker)
 		foundNothing := note.InputNotFound.FindIn(failed.causes) != nil
-		if foundNothing && worker != nil && isOtherFolder(folder.identityOn(worker)) && job.maySeeDifferentFiles(newFileView(worker), listing.view) {
-			return newFileView(worker), true
+		if !foundNothing || worker == nil || !isOtherFolder(folder.identityOn(worker)) {
+			continue
+		}
+		if view := newFileView(worker); job.maySeeDifferentFiles(view, listing.view) {
+			return view, true
 		}
 	}
 	return fileView{}, false

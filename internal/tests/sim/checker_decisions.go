@@ -311,7 +311,8 @@ func (ck *checker) checkGrant(l *leader, g ledger.Grant) {
 	case r.Stage > 0 && g.Lease.Timeout != nil && j.Settings.Limits.GetBatchTimeout() == nil:
 		ck.reportViolation("%v has a time limit, but its job has none", r)
 	case j.AwaitsUploads || j.IsPaused ||
-		(r.Stage == 0 && !j.PlanOnly || isScanStage(j.Plan, r.Stage)) && l.clock().Add(maxClockSkew) < j.SubmittedAt.Add(j.Settings.StartAfter.AsDuration()):
+		(r.Stage == 0 && !j.PlanOnly || isScanStage(j.Plan, r.Stage)) &&
+			l.clock().Add(maxClockSkew) < j.SubmittedAt.Add(j.Settings.StartAfter.AsDuration()):
 		ck.reportViolation("%v is leased while its job is uploading, paused or delayed", r)
 	case limit > 0 && running > limit:
 		ck.reportViolation("job %d has %d leases, want at most %d", r.Job, running, limit)

@@ -4,7 +4,6 @@ import (
 	"os"
 	"os/exec"
 	"testing"
-
 )
 
 func TestEnvironment_LocalRunSetsTZOnlyIfSpecified(t *testing.T) {

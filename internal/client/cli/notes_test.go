@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"cmp"
+	"encoding/binary"
 	"fmt"
 	"io"
 	"io/fs"
@@ -38,9 +39,8 @@ var noteCaseFiles = map[string]string{
 	"comment.csv": "k,v\n1,7\n# more\n2,8\n3,9\n", "short.csv": "k,v\n1,7\n2,8,9\n3,9\n4,1\n",
 	"hive/k=5/a.csv": "k,v\n1,7\n", "in/a.txt": "a\n", "in/_b.txt": "b\n", "out/old.txt": "old\n",
 	"export/a.csv": "k,v\n1,7\n", "export/README": "About\n",
-	"ice/metadata/version-hint.text": "00001-a",
-	"delta/_delta_log/0.json":        "{}",
-	"t.json":                         `{"ts":"2020-01-01 00:00:01"}` + "\n", "results.py": "def mixed(r): return {'v': [1, 'a']}\ndef lists(b): return [{'v': [1]}]\n",
+	"delta/_delta_log/0.json": "{}",
+	"t.json":                  `{"ts":"2020-01-01 00:00:01"}` + "\n", "results.py": "def mixed(r): return {'v': [1, 'a']}\ndef lists(b): return [{'v': [1]}]\n",
 	"uneven.py": "def keys(line): return {line: 1}\ndef types(line): return {'x': 1 if line == 'a' else 1.5}\n" +
 		"def nulls(line): return {'x': None if line == 'a' else 1.5}\n",
 	"f.py": "def f(x): return x\ndef fail(x): raise ValueError\n",
@@ -108,7 +108,7 @@ var noteCases = []struct {
 	{note.UndeclaredKey, "--python results.py:mixed --columns 'w INT' a.csv", nil},
 	{note.ListOfRecords, "--python results.py:lists --python-batches a.csv", nil},
 	{note.ChangedOnRead, "'FROM input' zone.arrow -o b.parquet", nil},
-	{note.IgnoredMeaning, "'FROM input' zone.arrow", nil},
+	{note.IgnoredMeaning, "'FROM input' a.avro", nil},
 	{note.DroppedMetadata, "'FROM input' zone.arrow -o b.parquet", nil},
 	{note.UnusedTable, "'FROM input' a.csv --table t=names.csv", nil},
 	{note.UntilStartsOver, "--until now --key k --command cat a.txt", remediesThatPrint("a\nb\n")},
@@ -170,8 +170,11 @@ var setupsByNoteKind = map[*note.Kind]func(*workspace){
 	note.ReturnsBool:        func(w *workspace) { w.writeFile("bool.py", "def f(line): return line == 'a'\n") },
 	note.StreamNeedsColumns: func(w *workspace) { w.writeFile("named.py", "def f(line): return {'id': 1, 'name': line}\n") },
 	note.ChangedOnRead:      writeArrowFileWithTimeZone,
-	note.IgnoredMeaning:     writeArrowFileWithTimeZone,
-	note.DroppedMetadata:    writeArrowFileWithTimeZone,
+	note.IgnoredMeaning: func(w *workspace) {
+		const s = `{"type":"record","name":"r","fields":[{"name":"v","type":{"type":"long","logicalType":"date"}}]}`
+		w.writeFile("a.avro", "Obj\x01\x02\x16avro.schema"+string(binary.AppendVarint(nil, int64(len(s))))+s+"\x00"+strings.Repeat("s", 16))
+	},
+	note.DroppedMetadata: writeArrowFileWithTimeZone,
 }
 
 // writeArrowFileWithTimeZone writes an Arrow file with a time zone and metadata.

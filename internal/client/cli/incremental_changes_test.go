@@ -127,3 +127,14 @@ func TestIncremental_FilesOpenedByCodeNeedParam(t *testing.T) {
 	w.want(w.runLine(run+"2 --overwrite"), 0, "")
 	w.wantFileContentOrAbsent("all.txt", "new\na\n")
 }
+
+// A file that can't be parsed must not pass for a changed one, whose remedies wouldn't help.
+func TestIncremental_GrownFileWithNULNamesEncoding(t *testing.T) {
+	needSQL(t)
+	w := newWorkspace(t, map[string]string{"in/a.log": "a\x00b\n"})
+	const run = "run --incremental --key k 'SELECT length(line) AS n FROM input' in"
+	w.want(w.runLine(run+" --encoding utf-8"), 0, "n\n3\n")
+	w.writeFile("in/a.log", "a\x00b\nc\n")
+	w.want(w.runLine(run), 1, "", "NUL bytes", "--encoding utf-8")
+	w.want(w.runLine(run+" --encoding utf-8"), 0, "n\n1\n")
+}

@@ -18,7 +18,7 @@ const Version uint32 = 2
 
 // PlanVersion keeps older workers away from plans that they would misread. The planning worker makes its version a
 // requirement of every stage. Raise it whenever an older worker could not run the new plans correctly.
-const PlanVersion = 10
+const PlanVersion = 11
 
 // minSupportedPlanVersion is the oldest version of plans that a worker still runs. It doesn't change when PlanVersion
 // is raised, because a job keeps its plan through an upgrade.

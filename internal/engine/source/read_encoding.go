@@ -110,8 +110,8 @@ func CheckFollowable(name string, start []byte) error {
 	return nil
 }
 
-// decodeFile converts a file's content to UTF-8. A byte order mark overrides a source's encoding that contradicts it,
-// so that the files of one source may have different encodings. The mark of UTF-8 stays, because offsets count it.
+// decodeFile converts a file's content to UTF-8. A wideMark overrides a source's encoding that contradicts it, so that
+// the files of one source may have different encodings. The mark of UTF-8 stays, because offsets count it.
 func decodeFile(content io.Reader, src *pb.Source, f *workpb.Fragment) (io.Reader, error) {
 	if !f.GetNumbered() && !needsTranscoding(src) {
 		return content, nil
@@ -125,9 +125,6 @@ func decodeFile(content io.Reader, src *pb.Source, f *workpb.Fragment) (io.Reade
 	if mark := findWideMark(start); mark != nil && !mark.agreesWith(src) {
 		size, _ := in.Discard(len(mark.bytes)) // can't fail, because Peek has buffered these bytes
 		return transform.NewReader(in, &strictDecoder{mark.encoding.NewDecoder(), mark, f.GetPath(), int64(size)}), nil
-	}
-	if bytes.HasPrefix(start, []byte(bom.UTF8)) {
-		return in, nil
 	}
 	return NewUTF8Reader(in, src)
 }

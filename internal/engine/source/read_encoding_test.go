@@ -32,6 +32,9 @@ func TestEncoding_MarkDecides(t *testing.T) {
 	} {
 		src := csvSourceWithHeader(writeFile(t, filepath.Join(t.TempDir(), name), content))
 		for _, src.Encoding = range []string{"", "utf-8", "latin-1", "utf-16", "utf-16le", "utf-16be", "utf-32"} {
+			if name == "8.csv" && needsTranscoding(src) { // as in a stream, the named encoding applies
+				continue
+			}
 			fragments, s := mustListAndSniff(t, src)
 			f := fragments[0]
 			var got string
@@ -61,7 +64,7 @@ func TestEncoding_RejectsDamagedUTF16(t *testing.T) {
 
 func TestEncoding_RejectsNULInFirstRecord(t *testing.T) {
 	for text, isRefused := range map[string]bool{
-		utf16LE("k,v\n"): true, utf16BE("k,v\n"): true, utf16LE("\r\nk\n"): true, utf16BE("\nk\n"): true, "a\x00b\x00": true,
+		utf16LE("k,v\n"): true, utf16BE("k,v\n"): true, utf16LE("\r\nk\n"): true, utf16BE("\nk\n"): true, utf16LE("Имя\nИван\n"): true, "a\x00b\x00": true,
 		"a\nb\x00\n": false, "a\rb\x00\r": false, "\x00\x00\x00a truncated log\n": false,
 	} {
 		for _, name := range []string{"x.csv", "x.txt", "x.jsonl", "x"} {

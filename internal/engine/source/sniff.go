@@ -249,11 +249,12 @@ func (s *sniffer) sniffFile(i int) error {
 	return err
 }
 
-// hasNULInFirstLine ignores empty lines and leading NUL bytes, which remain when a log is truncated under its writer.
+// hasNULInFirstLine ignores empty lines and leading NUL bytes, which remain when a log is truncated under its writer. It
+// includes the byte after the line, which in UTF-16LE is the second half of the line end.
 func hasNULInFirstLine(head []byte) bool {
 	text := bytes.TrimLeft(head, "\x00\r\n")
 	end := bytes.IndexAny(text, "\x00\r\n")
-	return end >= 0 && text[end] == 0
+	return end >= 0 && bytes.IndexByte(text[end:min(end+2, len(text))], 0) >= 0
 }
 
 // detectInlineFormat returns JSON if every inline record is a JSON object, and otherwise "lines". It ignores blank

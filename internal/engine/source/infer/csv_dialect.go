@@ -18,15 +18,21 @@ import (
 
 // DetectDialect finds the format and the dialect of files whose last record may be incomplete. It modifies the
 // fragments, and returns a plan that contains them. It returns nil unless the files are text that can be cut between
-// records.
+// records, and fails for text that the job would have to parse but can't.
 func DetectDialect(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o source.Options) (*workpb.Plan, error) {
 	o.OnNote = nil
 	o.SniffEveryObject = true
 	in := &Input{Request: Request{Source: src, FileOptions: o}, plan: &workpb.Plan{Fragments: fragments}}
-	if hasRecords, err := in.detectDialect(ctx); err != nil || !hasRecords {
+	hasRecords, err := in.detectDialect(ctx)
+	switch {
+	case err != nil:
 		return nil, err
+	case hasRecords:
+		return in.plan, nil
+	case formats.Lookup(in.plan.GetFormat()).IsText && !o.KeepsOwnBytes:
+		return nil, in.CheckParsable() // or a file that has grown would count as changed, which hides the cause
 	}
-	return in.plan, nil
+	return nil, nil
 }
 
 // detectDialect detects the format and the dialect of the plan's files. It returns false unless they are text that
@@ -36,6 +42,7 @@ func (in *Input) detectDialect(ctx context.Context) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+	in.sniffResult = sniffed
 	in.plan.Format = sniffed.Format
 	in.plan.Documents = sniffed.HasJSONDocuments
 	hasRecords := formats.Lookup(sniffed.Format).IsText && !sniffed.HasJSONDocuments && sniffed.UnparsableErr == nil

@@ -91,7 +91,9 @@ func recordEndFinder(src *pb.Source, o source.Options) source.RecordEndFinder {
 	o.OnNote = nil
 	// Search the stored bytes. An encoding without zero bytes has the same line ends and quotes as UTF-8.
 	src = proto.CloneOf(src)
-	src.Encoding = ""
+	if src.Encoding != "" {
+		src.Encoding = "utf-8"
+	}
 
 	return func(ctx context.Context, f *workpb.Fragment) (int64, error) {
 		in := &Input{Request: Request{Source: src, FileOptions: o}, plan: &workpb.Plan{Fragments: []*workpb.Fragment{f}}}

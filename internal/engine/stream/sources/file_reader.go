@@ -109,9 +109,7 @@ func (s *FileSource) openFile(listed *workpb.Fragment) (opened *fileReader, key 
 	key, start, err := readFileKey(file, s.IsFinite)
 	opened = &fileReader{File: file}
 	switch {
-	case err != nil:
-	case source.MayBeText(start): // no decompressor is needed
-		err = source.CheckFollowable(listed.GetName(), start)
+	case err != nil || source.MayBeText(start): // no decompressor is needed
 	case !s.IsFinite:
 		err = errNotPlainText
 	default:

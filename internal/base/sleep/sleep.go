@@ -4,10 +4,9 @@ package sleep
 
 import (
 	"context"
-	"errors"
 	"time"
 
-	"github.com/cenkalti/backoff/v7"
+	"github.com/millrace/millrace/internal/base/doubling"
 )
 
 // For waits until d has passed.
@@ -19,19 +18,12 @@ func For(ctx context.Context, d time.Duration) error {
 	return context.Cause(ctx)
 }
 
-var errNotDone = errors.New("not done")
-
 // Until calls isDone, at least once, until it returns true. The pauses between the calls double from first to limit.
 func Until(ctx context.Context, first, limit time.Duration, isDone func() bool) error {
-	schedule := &backoff.ExponentialBackOff{InitialInterval: first, MaxInterval: limit, Multiplier: 2}
-	_, err := backoff.Retry(ctx, func() (any, error) {
-		if isDone() {
-			return nil, nil
+	for n := 0; !isDone(); n++ {
+		if err := For(ctx, doubling.Delay(first, limit, n)); err != nil {
+			return err
 		}
-		return nil, errNotDone
-	}, backoff.WithBackOff(schedule), backoff.WithMaxElapsedTime(0))
-	if err != nil {
-		return context.Cause(ctx)
 	}
 	return nil
 }

@@ -56,7 +56,7 @@ result: in the last stage's format
 				steps {sql {query: "join" tables {name: "s1" of_stages: true}
 					tables {name: "nation" files {format: FORMAT_JSON fragments {size_bytes: 5}}}}}}
 			stages {input: STAGE_INPUT_PARTITIONS partitions: 3 cut {rule: CUT_RULE_BATCHES size: 3} reads {stages: 4 mode: READ_MODE_RANGE key: "total DESC"}}
-			stages {input: STAGE_INPUT_COLLECT reason: "one batch: one file" requires: "plan:5"}}`, `
+			stages {input: STAGE_INPUT_COLLECT reason: "one batch: one file" requires: "plan:10"}}`, `
 source: table users: 1 file, 10 B, lines
 plan:
   stage 6: in one batch

@@ -18,8 +18,8 @@ import (
 // with its bookmarks and dead letters, needs no driver, because a worker can always reach it through the coordinator.
 
 // RequiredDrivers returns the drivers that a job's spec shows it to use, in alphabetical order. If the job has a plan,
-// the result includes what planning has discovered for the plan and for the given stages.
-func RequiredDrivers(spec *pb.JobSpec, plan *workpb.Plan, stages ...*workpb.StagePlan) []drivers.Name {
+// the result includes what planning has discovered for it.
+func RequiredDrivers(spec *pb.JobSpec, plan *workpb.Plan) []drivers.Name {
 	var set driverSet
 	set.addSource(spec.GetSource())
 	for _, path := range spec.GetTables() {
@@ -35,7 +35,7 @@ func RequiredDrivers(spec *pb.JobSpec, plan *workpb.Plan, stages ...*workpb.Stag
 	set.add(connectorspec.DriverForSink(to))
 
 	set.addPlan(plan)
-	for _, stage := range stages {
+	for _, stage := range plan.GetStages() {
 		set.addNested(stage.ProtoReflect())
 	}
 	slices.Sort(set)

@@ -31,7 +31,7 @@ func TestRequiredDrivers_CoverInputsOutputsAndPlan(t *testing.T) {
 		spec, plan := &pb.JobSpec{}, &workpb.Plan{}
 		must.OK(t, prototext.Unmarshal([]byte(c.spec), spec))
 		must.OK(t, prototext.Unmarshal([]byte(c.plan), plan))
-		if got := fmt.Sprint(RequiredDrivers(spec, plan, plan.GetStages()...)); got != c.want {
+		if got := fmt.Sprint(RequiredDrivers(spec, plan)); got != c.want {
 			t.Errorf("spec %s, plan %s: got %s, want %s", c.spec, c.plan, got, c.want)
 		}
 	}

@@ -230,7 +230,7 @@ func identityKeyForPath(path string) string {
 	return storedOptionPath(path)
 }
 
-// Stored identities call the field worker_labels of a job and of a stage labels.
+// Stored identities use the name "labels" for the field worker_labels of a job and of a stage.
 const (
 	workerLabelsField       = "worker_labels"
 	formerWorkerLabelsField = "labels"

@@ -50,7 +50,7 @@ func TestIdentity_ListsDifferingOptions(t *testing.T) {
 	}
 }
 
-// The stored hashes are those of versions in which start_after was called delay, and batch.delay was batch.interval.
+// Stored identities use the paths delay for start_after, and batch.interval for batch.delay.
 func TestIdentity_MatchesStreamStoredWithInterval(t *testing.T) {
 	stored := &workpb.JobIdentity{OptionHashes: map[string]uint64{
 		"delay":          hashValues("delay", "\x32\x02\x08\x05"),

@@ -36,15 +36,13 @@ type groupOffsetCommitter struct {
 
 // run commits offsets until ctx ends, and then once more.
 func (g *groupOffsetCommitter) run(ctx context.Context) {
-	for {
-		if err := sleep.For(ctx, groupCommitInterval); err != nil {
-			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), finalGroupCommitTimeout)
-			defer cancel()
-			g.commitProcessedOffsets(last)
-			return
-		}
+	for sleep.For(ctx, groupCommitInterval) == nil {
 		g.commitProcessedOffsets(ctx)
 	}
+
+	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), finalGroupCommitTimeout)
+	defer cancel()
+	g.commitProcessedOffsets(last)
 }
 
 // commitProcessedOffsets commits the offsets if they have changed, or are due for renewal. Of consecutive failures,

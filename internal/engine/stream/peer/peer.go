@@ -74,10 +74,7 @@ func New(ctx context.Context, raw io.ReadWriteCloser) *Conn {
 }
 
 func (c *Conn) runEveryPingInterval(do func()) {
-	for {
-		if err := sleep.For(c.ctx, pingInterval); err != nil {
-			return
-		}
+	for sleep.For(c.ctx, pingInterval) == nil {
 		do()
 	}
 }

@@ -42,9 +42,6 @@ type bucketFolder struct {
 	bucket    bucket.Bucket
 	openErr   error  // the error that left the field bucket nil, if any
 	keyPrefix string // the common prefix of all keys; either empty, or ends with a slash
-	// isResumedCommit is true if the commit was restored from its stored commitIntent. Such a commit need not stop
-	// other jobs, because the original commit stopped them before it wrote the intent.
-	isResumedCommit bool
 }
 
 func newBucketFolder(r *dataroots.Roots, l folderLayout) *bucketFolder {
@@ -200,18 +197,42 @@ func (f *bucketFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFil
 	if err != nil {
 		return nil, err
 	}
-	names, err := f.assignFinalNames(files)
-	if err != nil {
+	if err := f.assignFinalNames(files); err != nil {
 		return nil, err
 	}
 	if err := f.checkStagedFiles(ctx, files); err != nil {
 		return nil, err
 	}
+	return f.buildCommitList(ctx, files, aliases)
+}
 
+// reviseCommitList implements claimFolder.
+func (f *bucketFolder) reviseCommitList(ctx context.Context, planned *workpb.CommitList) (*workpb.CommitList, error) {
+	if err := f.claimBookmarkMarker(ctx, f, planned); err != nil {
+		return nil, err
+	}
+	if f.bookmarkDraft != nil { // see DiskFolder.reviseCommitList
+		if err := f.checkStagedFiles(ctx, planned.GetFiles()); err != nil {
+			return nil, err
+		}
+	}
+	if f.onlyAppendsParts() {
+		return planned, nil
+	}
+
+	aliases, err := f.findPartitionAliases(ctx, location.Join(f.path, f.stagingFolderName()), planned.GetFiles())
+	if err != nil {
+		return nil, err
+	}
+	return f.buildCommitList(ctx, planned.GetFiles(), aliases)
+}
+
+// buildCommitList returns the commit list for files that have their final names, given the folder's current content.
+func (f *bucketFolder) buildCommitList(ctx context.Context, files []*workpb.OutputFile, aliases []string) (_ *workpb.CommitList, err error) {
 	list := &workpb.CommitList{Files: files}
 	switch {
 	case f.mode.removesOldFiles():
-		list.Remove, err = f.listObsoleteObjects(ctx, f.foldersToClear(files, aliases), names)
+		list.Remove, err = f.listObsoleteObjects(ctx, f.foldersToClear(files, aliases), resultNames(files))
 	case f.mode == modeRequireEmpty: // check again: another job may have written to the folder since planning
 		err = f.Check(ctx)
 	case f.namePattern != "": // fail early if a name is taken

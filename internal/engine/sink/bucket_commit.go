@@ -18,8 +18,9 @@ import (
 // This file applies a commit list to a bucket. A bucket can't rename, so the files are copied one by one, and the
 // commit point is the creation of a small object, the verdict:
 //
-//  1. copyFiles stages an undo list and the commit intent, and copies the staged files to their final names.
-//  2. applyChanges tries to create the verdict "keep". Discard tries to create "undo", and the first one wins.
+//  1. Once the commit is decided (folder_claim.go), copyAndProposeKeep stages an undo list and the commit intent, and
+//     copies the staged files to their final names.
+//  2. It tries to create the verdict "keep". Discard tries to create "undo", and the first one wins.
 //  3. finishAfterVerdict deletes the previous files, and writes the receipt and the success mark (_SUCCESS). A commit
 //     that only adds files has already written these two in step 1.
 //  4. applyAndCleanUp removes the staging folder.
@@ -53,9 +54,19 @@ func (c *bucketCommit) applyAndCleanUp(ctx context.Context) error {
 		}
 	}
 
+	// Ignore errors about the handover receipt: it can't be copied once the commit's own job has cleaned up.
+	receipt := c.handoverReceiptName(c.list)
+	if receipt != "" && c.leavesHandoverReceipt {
+		_ = c.copyToFinalName(ctx, &workpb.OutputFile{Aside: emptyObjectName, Name: receipt})
+	}
 	if err := c.removeStaging(ctx); err != nil { // don't fail the commit: the cleanup at the job's end tries again
 		err = errors.Join(err, c.truncateIntent(ctx))
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", c.commitName, "error", err)
+	}
+	if receipt != "" && !c.isResumedCommit {
+		if _, err := c.bucket.Stat(ctx, c.keyPrefix+receipt); err == nil {
+			_ = c.bucket.Delete(ctx, c.keyPrefix+receipt)
+		}
 	}
 	return nil
 }
@@ -94,10 +105,15 @@ func (c *bucketCommit) applyChanges(ctx context.Context) error {
 		return err
 	}
 
-	verdict, err := c.readStaged(ctx, c.verdictObjectName(), maxControlObjectBytes)
-	if errors.Is(err, fs.ErrNotExist) {
-		verdict, err = c.copyAndProposeKeep(ctx)
+	if !c.isResumedCommit {
+		list, err := c.decideCommit(ctx, c, c.list)
+		if err != nil {
+			return err
+		}
+		c.list = list
 	}
+
+	verdict, err := c.copyAndProposeKeep(ctx)
 	if err != nil {
 		return err
 	}
@@ -115,8 +131,22 @@ func (c *bucketCommit) applyChanges(ctx context.Context) error {
 	return nil
 }
 
-// copyAndProposeKeep copies the files, proposes to keep them, and returns the verdict that has won.
+// copyAndProposeKeep copies the files, proposes to keep them, and returns the verdict that has won. If there is a
+// verdict already, it copies nothing.
 func (c *bucketCommit) copyAndProposeKeep(ctx context.Context) (verdict string, _ error) {
+	if c.mode == modeOverwrite && !c.isResumedCommit {
+		if err := c.discardOtherJobs(ctx); err != nil {
+			return "", err
+		}
+	}
+	if err := c.stageUndoList(ctx, c.list); err != nil {
+		return "", err
+	}
+	// Look for the verdict only now; see undoCommit.
+	if verdict, err := c.readStaged(ctx, c.verdictObjectName(), maxControlObjectBytes); !errors.Is(err, fs.ErrNotExist) {
+		return verdict, err
+	}
+
 	if err := c.copyFiles(ctx); err != nil {
 		return "", err
 	}
@@ -128,21 +158,9 @@ func (c *bucketCommit) copyAndProposeKeep(ctx context.Context) (verdict string, 
 	return c.createOrReadStaged(ctx, c.verdictObjectName(), keepVerdict)
 }
 
-// copyFiles copies the staged files to their final names. It first stores what another process needs to undo or finish
-// the commit, and removes the old success mark if the commit list includes it.
+// copyFiles copies the staged files to their final names. It first removes the old success mark if the commit list
+// includes it, and stores the intent.
 func (c *bucketCommit) copyFiles(ctx context.Context) error {
-	if c.mode == modeOverwrite && !c.isResumedCommit {
-		if err := c.discardOtherJobs(ctx); err != nil {
-			return err
-		}
-	}
-	if err := c.checkBeforeCommit(ctx); err != nil {
-		return err
-	}
-
-	if err := c.stageUndoList(ctx, c.list); err != nil {
-		return err
-	}
 	if err := c.checkStagingMarker(ctx); err != nil {
 		return err
 	}
@@ -240,6 +258,15 @@ func (c *bucketCommit) checkFinishedElsewhere(ctx context.Context) error {
 		}
 	}
 
+	// Look for a receipt first, which is quick, and again last, because a job leaves it before it replaces any file.
+	statReceipt := func() error {
+		_, err := c.bucket.Stat(ctx, c.keyPrefix+jobReceiptName(c.commitName))
+		return err
+	}
+	if err := statReceipt(); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+
 	err := forEachConcurrently(ctx, c.filesProvingCommit(c.list), func(_ int, file *workpb.OutputFile) error {
 		o, err := c.bucket.Stat(ctx, c.keyPrefix+file.GetName())
 		if err == nil && o.Size != file.GetBytes() {
@@ -250,15 +277,24 @@ func (c *bucketCommit) checkFinishedElsewhere(ctx context.Context) error {
 	if err == nil && c.endsWithSuccessMark(c.list) {
 		_, err = c.bucket.Stat(ctx, c.keyPrefix+SuccessFileName)
 	}
+	if errors.Is(err, fs.ErrNotExist) {
+		return statReceipt()
+	}
 	return err
 }
 
 // restoreSuccessMark writes the success mark again if another try has finished the commit. This try ran late, and may
 // have deleted the new mark. The commit counts as finished if the folder has files, none of them is a previous
-// file, and no other job has a staging folder there.
+// file, and no other job is committing there.
 func (c *bucketCommit) restoreSuccessMark(ctx context.Context) error {
-	if jobs, err := c.listOtherStagedJobs(ctx); err != nil || len(jobs) > 0 {
+	jobs, err := c.listOtherStagedJobs(ctx)
+	if err != nil {
 		return err
+	}
+	for _, job := range jobs {
+		if _, _, err := c.otherJobsFolder(job).readDecidedCommit(ctx); !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
 	}
 
 	isOld := map[string]bool{}
@@ -270,7 +306,7 @@ func (c *bucketCommit) restoreSuccessMark(ctx context.Context) error {
 		if err != nil || isOld[o.Key] {
 			return err
 		}
-		hasFiles = hasFiles || c.firstPathElement(o.Key) != c.stagingFolderName()
+		hasFiles = hasFiles || !isStagingPath(strings.TrimPrefix(o.Key, c.keyPrefix))
 	}
 	if !hasFiles {
 		return nil
@@ -301,8 +337,7 @@ func (f *bucketFolder) listOtherStagedJobs(ctx context.Context) (jobs []string, 
 	return jobs, nil
 }
 
-// discardOtherJobs discards the staging folders of other jobs. If two jobs overwrite the folder at once, at most one
-// succeeds.
+// discardOtherJobs discards the staging folders of other jobs, which an overwrite removes like all other content.
 func (f *bucketFolder) discardOtherJobs(ctx context.Context) error {
 	jobs, err := f.listOtherStagedJobs(ctx)
 	for _, job := range jobs {

@@ -134,13 +134,13 @@ var commitFaults = map[string]func(s *bucketFixture, at int) (reached bool){
 		return reached
 	},
 	"given up": func(s *bucketFixture, at int) (reached bool) {
-		s.folderPausedAt(at, &reached, failUnavailable).ApplyCommit(s.Context(), s.list)
+		err := s.folderPausedAt(at, &reached, failUnavailable).ApplyCommit(s.Context(), s.list)
 		_, decided := s.objects()[s.f.stagedKey(s.f.verdictObjectName())]
 		for n, killed := 0, true; killed; n++ { // kill the cleanup too, one request later each time
 			killed = false
 			s.folderPausedAt(n, &killed, failUnavailable).Discard(s.Context())
 		}
-		if reached && !decided {
+		if err != nil && !decided {
 			s.wantContents(s.before, at)
 		} else {
 			s.wantContents(s.want, at)

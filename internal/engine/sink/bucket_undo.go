@@ -116,6 +116,15 @@ func (f *bucketFolder) Discard(ctx context.Context) (err error) {
 // undoCommit carries out the undo list. If the verdict keeps the copies, it finishes the commit instead.
 func (f *bucketFolder) undoCommit(ctx context.Context) error {
 	text, err := f.readStaged(ctx, f.undoListName(), maxUndoListBytes)
+	if errors.Is(err, fs.ErrNotExist) {
+		// The commit may be about to begin. It looks for a verdict after staging its undo list, so propose one and look
+		// again. Either the commit sees the verdict, or this call sees the list. If the server refuses writes, no commit
+		// can begin, and the staged files must still be removed.
+		if _, err := f.createOrReadStaged(ctx, f.verdictObjectName(), undoVerdict); errors.Is(err, bucket.ErrUnavailable) {
+			return err
+		}
+		text, err = f.readStaged(ctx, f.undoListName(), maxUndoListBytes)
+	}
 	if err != nil {
 		return err
 	}

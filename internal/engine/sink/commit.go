@@ -19,7 +19,7 @@ import (
 
 // A commit to a StagedTarget runs as two batches. The list phase collects the files of the accepted attempts and
 // outputs a commit list (PlanCommit). The place phase applies that list (ApplyCommit). The coordinator logs the list in
-// between, so every attempt at the second phase applies the same list.
+// between, so every attempt at the second phase places the same files.
 
 // BookmarkChangesTable is the table name under which a commit step reads the outputs of BookmarkDraft.change_stages.
 const BookmarkChangesTable = "bookmark"

@@ -2,9 +2,7 @@ package sink
 
 import (
 	"bytes"
-	"cmp"
 	"context"
-	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"io"
@@ -124,33 +122,12 @@ func (l *folderLayout) decodeIntent(text []byte, isInside func(string) bool) (fo
 		isResultIncomplete: intent.Incomplete,
 		retry:              retryInfo{mayBeRetriedLater: intent.Retriable},
 		replaceableFiles:   intent.Replaceable,
+		isResumedCommit:    true,
 	}
 	if m := bookmark.ParseMarker(intent.Bookmark); m != nil {
 		decoded.bookmarkDraft = &workpb.BookmarkDraft{Marker: m}
 	}
 	return decoded, list, nil
-}
-
-// writeIntent stores the intent atomically and durably, by renaming a temporary file.
-func (f *DiskFolder) writeIntent(staging string, list *workpb.CommitList) error {
-	text, err := f.encodeIntent(list)
-	if err != nil {
-		return err
-	}
-
-	path := filepath.Join(staging, source.CommitRecordName+rand.Text())
-	file, err := f.fsys.Create(path)
-	if err != nil {
-		return err
-	}
-	_, err = file.Write(text)
-	if err = errors.Join(err, file.Sync(), file.Close()); err != nil {
-		return err
-	}
-
-	renameErr := f.fsys.Rename(path, filepath.Join(staging, source.CommitRecordName))
-	syncErr := f.syncDir(staging)
-	return cmp.Or(renameErr, syncErr)
 }
 
 // readIntent returns the job's unfinished commit. If there is none, the error matches fs.ErrNotExist.
@@ -178,12 +155,20 @@ func (f *bucketFolder) writeIntent(ctx context.Context, list *workpb.CommitList)
 }
 
 // readIntent returns the job's unfinished commit. If there is none, the error matches fs.ErrNotExist.
-func (f *bucketFolder) readIntent(ctx context.Context) (_ *bucketCommit, err error) {
+func (f *bucketFolder) readIntent(ctx context.Context) (*bucketCommit, error) {
 	text, err := f.readStaged(ctx, source.CommitRecordName, maxCommitIntentBytes)
-	if err != nil || text == "" {
-		return nil, cmp.Or(err, fs.ErrNotExist)
+	if err != nil {
+		return nil, err
 	}
-	c := &bucketCommit{bucketFolder: &bucketFolder{bucket: f.bucket, keyPrefix: f.keyPrefix, isResumedCommit: true}}
+	return f.decodeBucketCommit(text)
+}
+
+// decodeBucketCommit returns the commit that an intent describes. An empty intent (see truncateIntent) counts as missing.
+func (f *bucketFolder) decodeBucketCommit(text string) (_ *bucketCommit, err error) {
+	if text == "" {
+		return nil, fs.ErrNotExist
+	}
+	c := &bucketCommit{bucketFolder: &bucketFolder{bucket: f.bucket, keyPrefix: f.keyPrefix}}
 	c.folderLayout, c.list, err = f.decodeIntent([]byte(text), func(name string) bool { return name != "" && !hasDotSegments(name) })
 	return c, err
 }

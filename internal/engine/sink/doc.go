@@ -10,9 +10,10 @@
 //
 //  1. CreateStaging: the planner creates a staging folder with a random marker. Each attempt writes its files there.
 //  2. PlanCommit lists the winning attempts' files, and the previous files to remove. The ledger logs this commit list.
-//  3. ApplyCommit stores the list in the staging folder, as the commit intent. Any process can now finish or undo the
-//     commit. Millrace's readers refuse the folder while the commit is unfinished; other programs can only look for
-//     _SUCCESS, the success mark.
+//  3. ApplyCommit waits for its turn among other jobs' commits, and lists the files to remove again (folder_claim.go).
+//     It stores the list in the staging folder, as the commit intent. Any process can now finish or undo the commit.
+//     Millrace's readers refuse the folder while the commit is unfinished; other programs can only look for _SUCCESS,
+//     the success mark.
 //  4. ApplyCommit puts the files in place, removes the previous files, and writes _SUCCESS. If the result is
 //     incomplete, it removes the old _SUCCESS first, and ends with a receipt instead: an empty file that is named after
 //     the job.
@@ -41,6 +42,8 @@
 //     TestDiscard_LeavesOnlyOldOrOnlyNewFiles.
 //   - A delayed worker leaves a later job's files alone. TestFolderCommit_DelayedWorkerKeepsLaterJobsFiles. In a
 //     bucket, a delete that has already passed its check of the marker is the exception.
+//   - The commits that succeed leave the folder as if they had run one after the other.
+//     TestConcurrentCommits_EqualSerialOrder.
 //   - A job that lists the folder sees the old files or the new files, or is refused.
 //     TestPartialCommit_IsNotReadOnDisk, TestPartialCommit_IsNotReadInBucket.
 //

@@ -22,7 +22,7 @@ import (
 // This file applies a commit list on a file system. If the output folder is new, it is built inside the staging folder
 // and appears by one rename (createOutputByRename). Otherwise, applyChanges goes through these steps:
 //
-//  1. Store the commit intent, so that any process can finish or undo the commit.
+//  1. Decide the commit (folder_claim.go). This stores the commit intent, so that any process can finish or undo it.
 //  2. Move the previous entries that are in the way, such as the success mark, into the staging folder.
 //  3. Move the new files into place.
 //  4. Move the remaining previous entries into the staging folder.
@@ -59,8 +59,16 @@ func (f *DiskFolder) applyAndCleanUp(ctx context.Context, list *workpb.CommitLis
 		return processor.Fatal("another job has undone or replaced the commit to %s: run this job again", f.path)
 	}
 
+	// Ignore errors about the handover receipt: it can't be placed once the commit's own job has cleaned up.
+	receipt := f.handoverReceiptName(list)
+	if receipt != "" && f.leavesHandoverReceipt {
+		_ = f.placeEmptyFile(f.stagingPathOf(f.commitName)+sealedDirSuffix, f.path, receipt)
+	}
 	if err := f.Discard(ctx); err != nil { // don't fail the commit: the cleanup at the job's end tries again
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.commitName, "error", err)
+	}
+	if receipt != "" && !f.isResumedCommit {
+		_ = f.fsys.Remove(filepath.Join(f.path, receipt))
 	}
 	return nil
 }
@@ -75,11 +83,11 @@ func (f *DiskFolder) applyChanges(ctx context.Context, staging string, list *wor
 		return f.createOutputByRename(ctx, staging, list)
 	}
 
-	if err := f.checkBeforeCommit(ctx, staging, list); err != nil {
-		return err
-	}
-	if err := f.writeIntent(staging, list); err != nil {
-		return fmt.Errorf("prepare the commit: %w", err)
+	if !f.isResumedCommit {
+		var err error
+		if list, err = f.decideCommit(ctx, f, list); err != nil {
+			return err
+		}
 	}
 
 	inTheWay, rest := f.previousEntries(list)
@@ -320,10 +328,12 @@ func (f *DiskFolder) isCommitComplete(folder string, list *workpb.CommitList) bo
 		info, err := f.fsys.Lstat(filepath.Join(folder, file.GetName()))
 		return err != nil || !matchesReportedFile(info, file)
 	}
-	if slices.ContainsFunc(f.filesProvingCommit(list), lacks) {
-		return false
+	hasFiles := !slices.ContainsFunc(f.filesProvingCommit(list), lacks)
+	if hasFiles && (!f.endsWithSuccessMark(list) || f.exists(filepath.Join(folder, SuccessFileName))) {
+		return true
 	}
-	return !f.endsWithSuccessMark(list) || f.exists(filepath.Join(folder, SuccessFileName))
+	receipt := f.handoverReceiptName(list)
+	return receipt != "" && f.exists(filepath.Join(folder, receipt))
 }
 
 // wasFinishedElsewhere reports whether another try has finished the commit. In a shared folder, the success mark says

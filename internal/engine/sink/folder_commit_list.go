@@ -35,18 +35,45 @@ func (f *DiskFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFile)
 	if err != nil {
 		return nil, err
 	}
-	names, err := f.assignFinalNames(files)
-	if err != nil {
+	if err := f.assignFinalNames(files); err != nil {
 		return nil, err
 	}
 	if err := f.checkCaseCollisions(filepath.Join(staging, stagingMarkerName), files); err != nil {
 		return nil, err
 	}
 
-	list := &workpb.CommitList{Files: files}
 	if f.createsOutputByRename(staging) {
-		return list, f.checkOutputAbsent()
+		return &workpb.CommitList{Files: files}, f.checkOutputAbsent()
 	}
+	return f.buildCommitList(ctx, staging, files, aliases)
+}
+
+// reviseCommitList implements claimFolder.
+func (f *DiskFolder) reviseCommitList(ctx context.Context, planned *workpb.CommitList) (*workpb.CommitList, error) {
+	staging := f.stagingPathOf(f.commitName)
+	if err := f.claimBookmarkMarker(ctx, f, planned); err != nil {
+		return nil, err
+	}
+	// For a job with a bookmark, this is the last chance to detect a missing staged file. Later, any file that has left
+	// the staging folder counts as placed, because a consumer may already have moved it out of the output folder.
+	if f.bookmarkDraft != nil {
+		if err := f.checkStagedFiles(ctx, staging, planned.GetFiles()); err != nil {
+			return nil, err
+		}
+	}
+	if f.onlyAppendsParts() {
+		return planned, nil
+	}
+
+	aliases, err := f.findPartitionAliases(ctx, staging, planned.GetFiles())
+	if err != nil {
+		return nil, err
+	}
+	return f.buildCommitList(ctx, staging, planned.GetFiles(), aliases)
+}
+
+// buildCommitList returns the commit list for files that have their final names, given the folder's current content.
+func (f *DiskFolder) buildCommitList(ctx context.Context, staging string, files []*workpb.OutputFile, aliases []string) (*workpb.CommitList, error) {
 	if err := f.Check(ctx); err != nil {
 		return nil, err // another job has written to the folder since this job was planned
 	}
@@ -55,6 +82,7 @@ func (f *DiskFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFile)
 	}
 
 	// List the previous entries that the commit removes.
+	list, names := &workpb.CommitList{Files: files}, resultNames(files)
 	for _, folder := range f.foldersToClear(files, aliases) {
 		others, err := f.listObsoleteEntries(names, folder)
 		if ignoreErrNotExist(err) != nil {
@@ -143,7 +171,7 @@ func (f *DiskFolder) checkOutputAbsent() error {
 }
 
 // listObsoleteEntries lists the entries below a subfolder, except for result files and their parent folders. The
-// argument names is the result of assignFinalNames.
+// argument names is the result of resultNames.
 func (f *DiskFolder) listObsoleteEntries(names map[string]bool, below string) ([]string, error) {
 	entries, err := f.fsys.ReadDir(filepath.Join(f.path, below))
 	if err != nil {

@@ -51,8 +51,7 @@ func (f *bucketFolder) FinishCommits(ctx context.Context) ([]string, error) {
 // finishOtherJobsCommits finishes the commits that other jobs began while this job ran. It is skipped if the job only
 // appends numbered files, because then its commit list doesn't depend on other commits.
 func (l *folderLayout) finishOtherJobsCommits(ctx context.Context, folder commitFinisher) (err error) {
-	onlyAdds := l.mode == modeAppend && l.namePattern == "" && !l.retry.isRetry()
-	if onlyAdds {
+	if l.onlyAppendsParts() {
 		return nil
 	}
 	_, err = l.finishStagedCommits(ctx, folder, l.commitName)
@@ -60,9 +59,17 @@ func (l *folderLayout) finishOtherJobsCommits(ctx context.Context, folder commit
 }
 
 // finishStagedCommits finishes the commits of all jobs other than except. See OutputFolder.FinishCommits.
-func (l *folderLayout) finishStagedCommits(ctx context.Context, folder commitFinisher, except string) (finished []string, _ error) {
+func (l *folderLayout) finishStagedCommits(ctx context.Context, folder commitFinisher, except string) ([]string, error) {
 	jobs, err := folder.listStagedJobs(ctx)
-	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == except }) {
+	if err != nil {
+		return nil, err
+	}
+	return l.finishCommitsOf(ctx, folder, slices.DeleteFunc(jobs, func(job string) bool { return job == except }))
+}
+
+// finishCommitsOf finishes the commits of the given jobs.
+func (l *folderLayout) finishCommitsOf(ctx context.Context, folder commitFinisher, jobs []string) (finished []string, _ error) {
+	for _, job := range jobs {
 		switch done, err := folder.finishCommit(ctx, job); {
 		case l.mode == modeOverwrite: // ignore any error, because this job replaces the folder's content anyway
 		case err != nil:
@@ -71,7 +78,30 @@ func (l *folderLayout) finishStagedCommits(ctx context.Context, folder commitFin
 			finished = append(finished, job)
 		}
 	}
-	return finished, err
+	return finished, nil
+}
+
+// needsHandoverReceipt reports whether this job must leave a handover receipt when it finishes another job's commit.
+func (l *folderLayout) needsHandoverReceipt() bool {
+	return l.mode.removesOldFiles()
+}
+
+// handoverReceiptName returns the name of an empty file that shows a job that another job has finished its commit. A
+// job that finds its staging folder gone normally looks for its files, but the other job may have replaced some of them
+// by then. The job removes this file when its commit ends. The name is "" if the commit has a receipt of its own.
+func (l *folderLayout) handoverReceiptName(list *workpb.CommitList) string {
+	if l.commitReceiptName(list) != "" {
+		return ""
+	}
+	return jobReceiptName(l.commitName)
+}
+
+func (f *DiskFolder) otherJobsFolder(job string) *DiskFolder {
+	return &DiskFolder{folderLayout: folderLayout{path: f.path, commitName: job}, fsys: f.fsys}
+}
+
+func (f *bucketFolder) otherJobsFolder(job string) *bucketFolder {
+	return &bucketFolder{folderLayout: folderLayout{path: f.path, commitName: job}, bucket: f.bucket, keyPrefix: f.keyPrefix}
 }
 
 func (f *DiskFolder) listStagedJobs(context.Context) (jobs []string, _ error) {
@@ -85,12 +115,13 @@ func (f *DiskFolder) listStagedJobs(context.Context) (jobs []string, _ error) {
 }
 
 func (f *DiskFolder) finishCommit(ctx context.Context, job string) (bool, error) {
-	other := &DiskFolder{folderLayout: folderLayout{path: f.path, commitName: job}, fsys: f.fsys}
+	other := f.otherJobsFolder(job)
 	staging, _ := other.stagingPaths()
+	hasIntent := f.exists(filepath.Join(staging, source.CommitRecordName)) // look here first, because an undo renames the folder
 	if f.checkOwnedFolder(staging+source.RolledBackStagingSuffix) == nil { // an undo has begun, so complete it
 		return false, other.Discard(ctx)
 	}
-	if !f.exists(filepath.Join(staging, source.CommitRecordName)) {
+	if !hasIntent {
 		return false, nil
 	}
 	if err := f.checkOwnedFolder(staging); err != nil {
@@ -110,6 +141,7 @@ func (f *DiskFolder) finishCommit(ctx context.Context, job string) (bool, error)
 		return false, f.forgedCommitError(found)
 	}
 
+	commit.leavesHandoverReceipt = f.needsHandoverReceipt()
 	if err := commit.applyAndCleanUp(ctx, list); err == nil || ctx.Err() != nil {
 		return err == nil, err
 	}
@@ -123,12 +155,17 @@ func (f *bucketFolder) listStagedJobs(ctx context.Context) ([]string, error) {
 }
 
 func (f *bucketFolder) finishCommit(ctx context.Context, job string) (bool, error) {
-	other := &bucketFolder{folderLayout: folderLayout{path: f.path, commitName: job}, bucket: f.bucket, keyPrefix: f.keyPrefix}
-	commit, err := other.readIntent(ctx)
+	other := f.otherJobsFolder(job)
+	commit, hasBegun, err := other.readDecidedCommit(ctx)
 	if err != nil {
 		return false, ignoreErrNotExist(err)
 	}
+	// An append may lack the permission to delete, and doesn't depend on a commit that has changed nothing yet.
+	if !hasBegun && f.onlyAppendsParts() && !commit.onlyAddsFiles() {
+		return false, nil
+	}
 
+	commit.leavesHandoverReceipt = f.needsHandoverReceipt()
 	err = commit.applyAndCleanUp(ctx)
 	if isPermanent := errors.Is(err, fs.ErrNotExist) || errors.As(err, new(*processor.Failure)); isPermanent {
 		return false, other.Discard(ctx)

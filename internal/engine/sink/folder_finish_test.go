@@ -171,7 +171,7 @@ func TestFinishCommits_ConfinesForgedCommitToFolder(t *testing.T) {
 		must.OK(t, os.Symlink(outside, filepath.Join(around, link)))
 		f := &DiskFolder{folderLayout: folderLayout{mode: modeAppend, stagingMarker: "m"}, fsys: (*dataroots.Roots)(nil)}
 		list := &workpb.CommitList{Files: []*workpb.OutputFile{{Aside: "a", Name: "k/evil"}}, Remove: [][]byte{[]byte("secret"), []byte("old")}}
-		must.OK(t, f.writeIntent(filepath.Join(around, inside), list))
+		must.OK(t, os.WriteFile(filepath.Join(around, inside, source.CommitRecordName), must.Get(f.encodeIntent(list)), 0o644))
 		before := dumpTree(t, outside)
 		var during string
 		f.path, f.fsys = around+"/out", hookedFiles{f.fsys, func() error { during += strings.TrimPrefix(dumpTree(t, outside), before); return nil }}

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"path"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -50,6 +51,24 @@ func (l *folderLayout) assignPartitionFolders(ctx context.Context, staging strin
 	aliases, err := l.newPartitionMatcher().assignExistingFolders(ctx, files)
 	if l.mode != modeOverwritePartitions {
 		return nil, err
+	}
+	return aliases, err
+}
+
+// findPartitionAliases is like assignPartitionFolders, for files that already have their final names.
+func (l *folderLayout) findPartitionAliases(ctx context.Context, staging string, files []*workpb.OutputFile) ([]string, error) {
+	if l.mode != modeOverwritePartitions {
+		return nil, nil
+	}
+	unnamed := make([]*workpb.OutputFile, len(files))
+	for i, file := range files {
+		unnamed[i] = &workpb.OutputFile{Aside: file.GetAside(), Name: path.Dir(file.GetName())}
+	}
+
+	// If another job has since created a partition under another spelling, that folder is an alias too.
+	aliases, err := l.assignPartitionFolders(ctx, staging, unnamed)
+	for _, file := range unnamed {
+		aliases = append(aliases, file.GetName()+"/")
 	}
 	return aliases, err
 }

@@ -80,6 +80,11 @@ type folderLayout struct {
 	bookmarkDraft         *workpb.BookmarkDraft // nil without a bookmark
 	replaceableFiles      []string              // BookmarkDraft.replaceable_files, sorted
 
+	// isResumedCommit is true if the layout was restored from a commitIntent, so that the commit is already decided.
+	isResumedCommit bool
+	// leavesHandoverReceipt is set in a resumed commit that must leave its handoverReceiptName.
+	leavesHandoverReceipt bool
+
 	// The following fields are set only if the folder holds a Delta or Iceberg table.
 	dataFileOwner          string // see IsFileWrittenBy
 	stagingMarkerSuffix    string // the suffix of the staging marker
@@ -206,8 +211,10 @@ func (l *folderLayout) commitReceiptName(list *workpb.CommitList) string {
 	if filesIdentifyCommit && !forRetry && !l.isResultIncomplete {
 		return ""
 	}
-	return SuccessFileName + "-" + l.commitName
+	return jobReceiptName(l.commitName)
 }
+
+func jobReceiptName(commitName string) string { return SuccessFileName + "-" + commitName }
 
 // completionMarkNames returns the empty files that the commit writes after its last change, in that order.
 func (l *folderLayout) completionMarkNames(list *workpb.CommitList) (names []string) {
@@ -264,29 +271,41 @@ func (l *folderLayout) containsInputError(input string) error {
 		"To compact a folder, write a new one with %s, copy any %s* file into it, and then swap the two", l.path, input, flag, source.BookmarkMarkerPrefix)
 }
 
-// assignFinalNames gives the files numbered names, unless they are named after their inputs. In the returned map, each
-// file's name maps to true, and each parent folder maps to false.
-func (l *folderLayout) assignFinalNames(files []*workpb.OutputFile) (map[string]bool, error) {
+// assignFinalNames gives the files numbered names, unless they are named after their inputs.
+func (l *folderLayout) assignFinalNames(files []*workpb.OutputFile) error {
 	names := make(map[string]bool, len(files))
 	for i, file := range files {
 		if l.namePattern == "" {
 			file.Name = filepath.Join(file.GetName(), l.partFileName(i, len(files)))
 		}
 		if !filepath.IsLocal(file.GetName()) {
-			return nil, processor.Fatal("the output file %q of worker %s can't have that name", file.GetName(), file.GetWorker())
+			return processor.Fatal("the output file %q of worker %s can't have that name", file.GetName(), file.GetWorker())
 		}
 		if _, taken := names[file.GetName()]; taken || containsPathOrParent(names, file.GetName()) {
 			if l.hasFilePerRecord {
-				return nil, processor.Fatal("two records need the name %s: give each its own path, or add a column to --output-name", file.GetName())
+				return processor.Fatal("two records need the name %s: give each its own path, or add a column to --output-name", file.GetName())
 			}
-			return nil, duplicateNameError(file.GetName(), "one item", "another")
+			return duplicateNameError(file.GetName(), "one item", "another")
 		}
-		names[file.GetName()] = true
-		for folder := filepath.Dir(file.GetName()); folder != "."; folder = filepath.Dir(folder) {
-			names[folder] = false
-		}
+		addResultName(names, file.GetName())
 	}
-	return names, nil
+	return nil
+}
+
+// resultNames returns a map in which each file's name maps to true, and each parent folder maps to false.
+func resultNames(files []*workpb.OutputFile) map[string]bool {
+	names := make(map[string]bool, len(files))
+	for _, file := range files {
+		addResultName(names, file.GetName())
+	}
+	return names
+}
+
+func addResultName(names map[string]bool, name string) {
+	names[name] = true
+	for folder := filepath.Dir(name); folder != "."; folder = filepath.Dir(folder) {
+		names[folder] = false
+	}
 }
 
 // partFileName returns the name of file i out of n. Sorting the names puts them in the order of i.

@@ -3,8 +3,6 @@ package sink
 import (
 	"cmp"
 	"context"
-	"errors"
-	"io/fs"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -99,14 +97,14 @@ func readFolderMarkers(ctx context.Context, folder markerFolder) (BookmarkMarker
 }
 
 func (f *DiskFolder) openJobStaging(_ context.Context, job string) (StagedTarget, string, error) {
-	other := &DiskFolder{folderLayout: folderLayout{path: f.path, commitName: job}, fsys: f.fsys}
+	other := f.otherJobsFolder(job)
 	staging, _ := other.stagingPaths()
 	marker, err := other.readStagingMarker(staging)
 	return other, marker, ignoreErrNotExist(err)
 }
 
 func (f *bucketFolder) openJobStaging(ctx context.Context, job string) (StagedTarget, string, error) {
-	other := &bucketFolder{folderLayout: folderLayout{path: f.path, commitName: job}, bucket: f.bucket, keyPrefix: f.keyPrefix}
+	other := f.otherJobsFolder(job)
 	marker, err := other.readStaged(ctx, stagingMarkerName, maxControlObjectBytes)
 	return other, marker, ignoreErrNotExist(err)
 }
@@ -219,43 +217,4 @@ func (l *folderLayout) addReplacedFileRemovals(ctx context.Context, walk walkFun
 		list.Remove = append(list.Remove, []byte(markerFileName(l.bookmarkDraft.GetFound())))
 	}
 	return nil
-}
-
-// checkBeforeCommit runs the checks that must pass before a commit writes its intent. For a job with a bookmark, this
-// is the last chance to detect a missing staged file. Later, any file that has left the staging folder counts as
-// placed, because a consumer may already have moved it out of the output folder.
-func (f *DiskFolder) checkBeforeCommit(ctx context.Context, staging string, list *workpb.CommitList) error {
-	hasBegun := func() bool { return f.exists(filepath.Join(staging, source.CommitRecordName)) }
-	if hasBegun() {
-		return nil
-	}
-
-	err := f.claimBookmarkMarker(ctx, f, list)
-	if err == nil && f.bookmarkDraft != nil {
-		err = f.checkStagedFiles(ctx, staging, list.GetFiles())
-	}
-	// If another try has begun the commit meanwhile, its changes made the checks fail, so ignore the error.
-	if err != nil && hasBegun() {
-		return nil
-	}
-	return err
-}
-
-// checkBeforeCommit is like DiskFolder.checkBeforeCommit.
-func (c *bucketCommit) checkBeforeCommit(ctx context.Context) error {
-	if c.isResumedCommit {
-		return nil
-	}
-	err := c.claimBookmarkMarker(ctx, c, c.list)
-	if err == nil && c.bookmarkDraft != nil {
-		err = c.checkStagedFiles(ctx, c.list.GetFiles())
-	}
-	if err == nil {
-		return nil
-	}
-	// As on a file system, ignore the error if another try has begun the commit meanwhile.
-	if _, statErr := c.bucket.Stat(ctx, c.stagedKey(source.CommitRecordName)); !errors.Is(statErr, fs.ErrNotExist) {
-		return statErr
-	}
-	return err
 }

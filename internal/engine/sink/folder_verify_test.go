@@ -47,6 +47,7 @@ func TestFolderCommit_DoesNotWriteThroughSymlink(t *testing.T) {
 	f := plannedFolder(t, "job", &pb.FileSink{Folder: dir + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
 	list := mustPlanCommit(t, f, writeAttemptFile(t, f, "a", "text"))
 	f.namePattern, list.Files[0].Name, list.Remove = "{dir}/{name}", "link/new", nil
+	f.isResumedCommit = true // apply the list as it is; the job's own commit would list the link and remove it
 	before := dumpTree(t, dir+"/theirs")
 	if err := f.ApplyCommit(t.Context(), list); !hasOutcomeClass(err, pb.OutcomeClass_OUTCOME_CLASS_FATAL) || dumpTree(t, dir+"/theirs") != before {
 		t.Errorf("%v; the files are %s", err, dumpTree(t, dir))

@@ -168,7 +168,7 @@ func TestOutputNames_PartFilesSortInOrder(t *testing.T) {
 		for i := range files {
 			files[i] = &workpb.OutputFile{}
 		}
-		if _, err := f.assignFinalNames(files); err != nil || files[0].GetName() != want || files[all-1].GetName() < files[all/2].GetName() {
+		if err := f.assignFinalNames(files); err != nil || files[0].GetName() != want || files[all-1].GetName() < files[all/2].GetName() {
 			t.Errorf("of %d files: %s to %s, %v", all, files[0].GetName(), files[all-1].GetName(), err)
 		}
 	}
@@ -375,11 +375,11 @@ func TestFolderCheck_RefusesOutputOutsideDataRoots(t *testing.T) {
 func TestOutputNames_RefuseInvalidNamesFromWorkers(t *testing.T) {
 	f := folderWithMarker("j", "", &pb.FileSink{Folder: "out", Name: "{name}"})
 	for _, name := range []string{"../x", "/x", "a/../../x", ""} {
-		if _, err := f.assignFinalNames([]*workpb.OutputFile{{Name: name}}); !hasOutcomeClass(err, fatal) {
+		if err := f.assignFinalNames([]*workpb.OutputFile{{Name: name}}); !hasOutcomeClass(err, fatal) {
 			t.Errorf("%q: %v", name, err)
 		}
 	}
-	if _, err := f.assignFinalNames([]*workpb.OutputFile{{Name: "a"}, {Name: "a"}}); !hasOutcomeClass(err, fatal) {
+	if err := f.assignFinalNames([]*workpb.OutputFile{{Name: "a"}, {Name: "a"}}); !hasOutcomeClass(err, fatal) {
 		t.Errorf("two files of one name: %v", err)
 	}
 	if _, err := decodeOutputFiles(strings.NewReader("?"), nil); err == nil {

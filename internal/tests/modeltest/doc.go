@@ -10,6 +10,7 @@
 //
 //   - write_model_test.go computes the rows that a write should produce, and whether it must be accepted.
 //   - write_steps_test.go has the table of steps. To add a kind of step, add a row there.
+//   - write_concurrent_test.go has the step that runs two jobs at once. The result must equal a serial order.
 //   - write_generate_test.go generates random columns, values and flags.
 //   - folder_test.go and postgres_table_test.go implement the destinations.
 //

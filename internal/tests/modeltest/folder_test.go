@@ -82,7 +82,7 @@ func (e *testEnvironment) newBucketFolder(b *storetest.Bucket, name string) *fol
 		return found
 	}
 	return &folderDestination{
-		env: e, location: b.URL(prefix), operationsPerCommit: 12, readFiles: files,
+		env: e, location: b.URL(prefix), operationsPerCommit: 14, readFiles: files,
 		putFile: func(name, content string) { b.Put(prefix+name, content) },
 	}
 }

@@ -72,21 +72,37 @@ func failIfLocked(_ context.Context, r lockableRecord, emit func(lockableRecord)
 	return nil
 }
 
-func TestWrites_MatchModelInFolder(t *testing.T)   { runWriteSequences(t, setUpDiskFolders) }
-func TestWrites_MatchModelInBucket(t *testing.T)   { runWriteSequences(t, setUpBucketFolders) }
-func TestWrites_MatchModelInPostgres(t *testing.T) { runWriteSequences(t, setUpPostgresTables) }
+func TestWrites_MatchModelInFolder(t *testing.T) {
+	runWriteSequences(t, setUpDiskFolders, (*writeSequence).runRandomSteps)
+}
+
+func TestWrites_MatchModelInBucket(t *testing.T) {
+	runWriteSequences(t, setUpBucketFolders, (*writeSequence).runRandomSteps)
+}
+
+func TestWrites_MatchModelInPostgres(t *testing.T) {
+	runWriteSequences(t, setUpPostgresTables, (*writeSequence).runRandomSteps)
+}
+
+// These sequences consist of concurrent jobs, which the sequences above reach only now and then.
+func TestWrites_ConcurrentJobsMatchSerialOrder(t *testing.T) {
+	for name, prepare := range map[string]destinationSetup{"folder": setUpDiskFolders, "bucket": setUpBucketFolders} {
+		t.Run(name, func(t *testing.T) { runWriteSequences(t, prepare, (*writeSequence).runConcurrentSteps) })
+	}
+}
 
 // destinationSetup starts the servers for one kind of destination. It returns a function that makes an empty
 // destination for a sequence, with a unique name.
 type destinationSetup func(*testEnvironment) func(t *rapid.T, name string) destination
 
-func runWriteSequences(t *testing.T, prepare destinationSetup) {
+func runWriteSequences(t *testing.T, prepare destinationSetup, run func(*writeSequence)) {
 	checkInParallel(t, func(env *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
 		create := prepare(env)
 		env.startCluster()
 		return func(t *rapid.T, dir string) {
 			s := &writeSequence{T: t, env: env, dir: dir, outcomeCounts: counts, destination: create(t, filepath.Base(dir))}
-			s.run()
+			s.start()
+			run(s)
 		}
 	})
 }

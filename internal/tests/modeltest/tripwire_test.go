@@ -34,6 +34,7 @@ type tripwire struct {
 
 	mu                  sync.Mutex
 	kill                func() // nil unless the wire is armed
+	pause               func() // if it is not nil, it is called instead of kill; see armPause
 	operationsUntilKill int    // operations until the kill
 	watchedFolder       string // only file operations below this folder count
 }
@@ -45,16 +46,27 @@ func (w *tripwire) arm(n int, folder string, kill func()) {
 	w.operationsUntilKill, w.watchedFolder, w.kill = n, folder, kill
 }
 
+// armPause makes the nth operation from now wait until pause has returned. All other operations go ahead.
+func (w *tripwire) armPause(n int, folder string, pause func()) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.operationsUntilKill, w.watchedFolder, w.pause = n, folder, pause
+}
+
 // disarm turns the tripwire off, and reports whether it has killed the process.
 func (w *tripwire) disarm() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.kill, w.watchedFolder = nil, ""
+	w.kill, w.pause, w.watchedFolder = nil, nil, ""
 	return w.operationsUntilKill <= 0
 }
 
 // admitOperation counts an operation, and reports whether it may take place.
 func (w *tripwire) admitOperation() bool {
+	if pause := w.countTowardsPause(); pause != nil {
+		pause()
+	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.kill == nil {
@@ -64,6 +76,19 @@ func (w *tripwire) admitOperation() bool {
 		w.kill()
 	}
 	return w.operationsUntilKill > 0
+}
+
+// countTowardsPause counts an operation, and returns the function of armPause if the operation must wait for it.
+func (w *tripwire) countTowardsPause() func() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.pause == nil {
+		return nil
+	}
+	if w.operationsUntilKill--; w.operationsUntilKill != 0 {
+		return nil
+	}
+	return w.pause
 }
 
 // launch starts a process. If w.watchesFiles is set, the process inherits a seccomp filter from a dedicated thread.

@@ -131,9 +131,13 @@ func pickRandom[T any](t *rapid.T, from ...T) T  { return from[randomIntBelow(t,
 // randomWrite generates a random write. Most writes are compatible with the destination, so that sequences make
 // progress.
 func (s *writeSequence) randomWrite(how writeMode, rows int) *writeJob {
+	return s.randomWriteOfColumns(how, rows, s.randomColumns())
+}
+
+func (s *writeSequence) randomWriteOfColumns(how writeMode, rows int, columns []column) *writeJob {
 	s.writeCount++
 	w := &writeJob{
-		sequenceNumber: s.writeCount, fileStem: fmt.Sprint("job", s.writeCount), mode: how, columns: s.randomColumns(),
+		sequenceNumber: s.writeCount, fileStem: fmt.Sprint("job", s.writeCount), mode: how, columns: columns,
 		hasOrderBy: percentChance(s.T, 10), isLocal: percentChance(s.T, 20),
 	}
 

@@ -64,6 +64,7 @@ var writeSequenceSteps = []struct {
 	{6, alwaysPossible, newWriteStep(modeAppend)},
 	{2, alwaysPossible, newWriteStep(modeOverwrite)},
 	{9, func(s *writeSequence) bool { return s.layout.partitionBy != "" }, newWriteStep(modeOverwritePartitions)},
+	{6, (*writeSequence).canWriteConcurrently, (*writeSequence).writeConcurrently},
 	{12, func(s *writeSequence) bool { return s.writeAwaitingRetry != nil }, (*writeSequence).retryDeadLetters},
 	{6, func(s *writeSequence) bool { return len(s.schemaDefiningWrites) == 0 }, (*writeSequence).writeWithAnotherTool},
 	{2, func(s *writeSequence) bool { return len(s.rows) > 0 && !s.hasKey }, (*writeSequence).writeWithAnotherTool},
@@ -71,12 +72,14 @@ var writeSequenceSteps = []struct {
 
 func alwaysPossible(*writeSequence) bool { return true }
 
-func (s *writeSequence) run() {
+func (s *writeSequence) start() {
 	s.destinationModel = s.destination.emptyModel()
 	s.domainsByColumn = map[string][]*valueDomain{
 		"k": pickRandom(s.T, domainFamilies...), "v": pickRandom(s.T, domainFamilies...), "extra": {cityNameDomain},
 	}
+}
 
+func (s *writeSequence) runRandomSteps() {
 	for range pickRandom(s.T, 2, 2, 2, 3, 3, 3, 4, 5) {
 		var possible []func(*writeSequence)
 		for _, step := range writeSequenceSteps {
@@ -110,11 +113,10 @@ func newWriteStep(how writeMode) func(*writeSequence) {
 	}
 }
 
-// tryWrite runs a write, and reports whether it was accepted.
-func (s *writeSequence) tryWrite(name string, w *writeJob) bool {
-	// Write the input. A row that is to become a dead letter names a lock file, for which failIfLocked fails.
+// writeInput creates a write's input file, and returns the rows that won't become dead letters. The other rows name a
+// lock file, for which failIfLocked fails.
+func (s *writeSequence) writeInput(w *writeJob) (good []modelRow) {
 	input, lock := "id,lock\n0,none\n", filepath.Join(s.dir, w.fileStem+".lock")
-	var good []modelRow
 	for _, r := range w.rows {
 		if len(w.deadLetterRows) > 0 && r.equalInColumns(w.deadLetterRows[0], "id") {
 			input += r.values["id"] + "," + lock + "\n"
@@ -125,7 +127,12 @@ func (s *writeSequence) tryWrite(name string, w *writeJob) bool {
 		}
 	}
 	writeFile(filepath.Join(s.dir, w.fileStem+".csv"), input)
+	return good
+}
 
+// tryWrite runs a write, and reports whether it was accepted.
+func (s *writeSequence) tryWrite(name string, w *writeJob) bool {
+	good := s.writeInput(w)
 	a := writeAttempt{
 		name: name, write: w, args: s.prepareCommandLine(w), required: s.requiredWriteOutcome(w), wantModel: s.afterCommit(w, w.mode, good),
 	}

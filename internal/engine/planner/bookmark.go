@@ -167,6 +167,12 @@ func (p *planner) planEmptyRun(ctx context.Context) (err error) {
 	p.plan.Notes = slices.DeleteFunc(p.plan.Notes, note.SkippedHidden.Is)
 	p.plan.Notes = slices.DeleteFunc(p.plan.Notes, note.SkippedCompanions.Is)
 
+	p.planNoWork()
+	return err
+}
+
+// planNoWork gives the plan a single stage without input, so that the job ends at once and commits nothing.
+func (p *planner) planNoWork() {
 	encode := &workpb.Step{Processor: &workpb.Step_Encode{Encode: &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}}}
 	p.plan.Fragments = nil
 	p.plan.Format = pb.Format_FORMAT_LINES
@@ -175,5 +181,4 @@ func (p *planner) planEmptyRun(ctx context.Context) (err error) {
 		Name: "1", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE},
 		Steps: []*workpb.Step{encode}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Reason: errNoNewInput.Error(),
 	}}
-	return err
 }

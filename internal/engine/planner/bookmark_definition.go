@@ -98,12 +98,19 @@ func (p *planner) warnIfCodeChanged(s *pb.Stage) {
 	if path, function, ok := jobspec.ParsePythonReference(s.GetPython()); ok {
 		compare(filepath.Base(path)+":"+function, path, jobspec.ModuleVersion(s))
 	}
-	for i, word := range commandWordPattern.FindAllString(s.GetCommand(), -1) {
+	for _, path := range scriptsInCommand(s.GetCommand()) {
+		compare(path, path, p.hashScript(path))
+	}
+}
+
+// scriptsInCommand returns the words of a command that look like the paths of scripts.
+func scriptsInCommand(command string) (paths []string) {
+	for i, word := range commandWordPattern.FindAllString(command, -1) {
 		if jobspec.HasScriptExtension(word) || i == 0 && strings.HasPrefix(word, "./") {
-			path := filepath.Clean(word)
-			compare(path, path, p.hashScript(path))
+			paths = append(paths, filepath.Clean(word))
 		}
 	}
+	return paths
 }
 
 // recordLookupTableVersions warns if a lookup table has changed since the last commit. It also computes the hashes that

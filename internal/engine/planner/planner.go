@@ -185,6 +185,7 @@ func (p *planner) cloneForRetry() *planner {
 	next.prefixes = p.prefixes
 	next.measuredResultBytes = p.measuredResultBytes
 	next.recoveredCommitNotes = p.recoveredCommitNotes
+	next.finishedCommits = p.finishedCommits
 	return next
 }
 
@@ -215,6 +216,10 @@ func (p *planner) planWithRetries(ctx context.Context) (*workpb.Plan, error) {
 		again := p.cloneForRetry()
 		again.forgetsSourceColumns = true
 		return again.planWithRetries(ctx)
+	}
+
+	for _, commit := range p.finishedCommits {
+		sink.NewOutputFolder(p.deps.DataRoots, p.job).EndHandover(ctx, commit, false)
 	}
 	if failed != nil {
 		for _, n := range p.recoveredCommitNotes { // a refused job has no plan, so put its notes into the error
@@ -283,6 +288,7 @@ type planner struct {
 	skipsTablePruning    bool                   // pruneObjectsTentatively is disabled for the tables' objects
 	forgetsSourceColumns bool                   // the queries didn't bind to a source without values; see forgetMadeUpColumns
 	recoveredCommitNotes []*pb.Note             // notes about the interrupted commits that finishInterruptedCommits has completed
+	finishedCommits      []sink.FinishedCommit  // those commits
 
 	source            *input            // nil until it is opened
 	tableInputsByName map[string]*input // the tables that have been opened, by name
@@ -479,6 +485,10 @@ func (p *planner) planFiniteJob(ctx context.Context) error {
 	b.warnOfUntypedColumns(ctx)
 	b.markPipelinedStages()
 
+	if isRepeated, err := p.skipRepeatedAppend(ctx); isRepeated || err != nil {
+		return err
+	}
+
 	// Write last, so that failed planning leaves nothing behind.
 	if err := p.saveBookmarkDraft(ctx); err != nil {
 		return err
@@ -495,9 +505,10 @@ func (p *planner) finishInterruptedCommits(ctx context.Context) error {
 		return nil
 	}
 	// Open the sink here instead of using p.outputFolder, which is nil for a stream.
-	jobs, err := sink.NewOutputFolder(p.deps.DataRoots, p.job).FinishCommits(ctx)
-	for _, job := range jobs {
-		p.recoveredCommitNotes = append(p.recoveredCommitNotes, note.FinishedCommit.New("job", job, "folder", p.spec.GetSink().GetFiles().GetFolder()))
+	commits, err := sink.NewOutputFolder(p.deps.DataRoots, p.job).FinishCommits(ctx)
+	p.finishedCommits = append(p.finishedCommits, commits...)
+	for _, c := range commits {
+		p.recoveredCommitNotes = append(p.recoveredCommitNotes, note.FinishedCommit.New("job", c.Job, "folder", p.spec.GetSink().GetFiles().GetFolder()))
 	}
 	for _, n := range p.recoveredCommitNotes {
 		p.addNote(n)

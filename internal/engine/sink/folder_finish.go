@@ -22,29 +22,33 @@ import (
 type commitFinisher interface {
 	// listStagedJobs lists the jobs that may have a staging folder here.
 	listStagedJobs(ctx context.Context) ([]string, error)
-	// finishCommit finishes a job's commit. It returns false if the commit had not begun or was undone.
-	finishCommit(ctx context.Context, job string) (bool, error)
+	// finishCommit finishes a job's commit. It returns nil if the commit had not begun or was undone.
+	finishCommit(ctx context.Context, job string) (*FinishedCommit, error)
 }
 
 // FinishCommits finishes the unfinished commits in a folder, like OutputFolder.FinishCommits, but needs no job. It
-// fails if the folder can't be read as an input afterwards.
-func FinishCommits(ctx context.Context, folder string) ([]string, error) {
+// returns their jobs' IDs. It fails if the folder can't be read as an input afterwards.
+func FinishCommits(ctx context.Context, folder string) (jobs []string, _ error) {
 	to := NewOutputFolder(nil, &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}})
-	jobs, err := to.FinishCommits(ctx)
+	commits, err := to.FinishCommits(ctx)
 	if err != nil {
 		return nil, err
 	}
+	for _, c := range commits {
+		jobs = append(jobs, c.Job)
+	}
+
 	_, err = source.ListWithoutStats(ctx, &pb.Source{Files: []string{folder}}, source.Options{IsGrowingInput: true, SkipCommitWait: true})
 	return jobs, err
 }
 
 // FinishCommits implements OutputFolder.
-func (f *DiskFolder) FinishCommits(ctx context.Context) ([]string, error) {
+func (f *DiskFolder) FinishCommits(ctx context.Context) ([]FinishedCommit, error) {
 	return f.finishStagedCommits(ctx, f, "")
 }
 
 // FinishCommits implements OutputFolder.
-func (f *bucketFolder) FinishCommits(ctx context.Context) ([]string, error) {
+func (f *bucketFolder) FinishCommits(ctx context.Context) ([]FinishedCommit, error) {
 	return f.finishStagedCommits(ctx, f, "")
 }
 
@@ -59,7 +63,7 @@ func (l *folderLayout) finishOtherJobsCommits(ctx context.Context, folder commit
 }
 
 // finishStagedCommits finishes the commits of all jobs other than except. See OutputFolder.FinishCommits.
-func (l *folderLayout) finishStagedCommits(ctx context.Context, folder commitFinisher, except string) ([]string, error) {
+func (l *folderLayout) finishStagedCommits(ctx context.Context, folder commitFinisher, except string) ([]FinishedCommit, error) {
 	jobs, err := folder.listStagedJobs(ctx)
 	if err != nil {
 		return nil, err
@@ -68,14 +72,14 @@ func (l *folderLayout) finishStagedCommits(ctx context.Context, folder commitFin
 }
 
 // finishCommitsOf finishes the commits of the given jobs.
-func (l *folderLayout) finishCommitsOf(ctx context.Context, folder commitFinisher, jobs []string) (finished []string, _ error) {
+func (l *folderLayout) finishCommitsOf(ctx context.Context, folder commitFinisher, jobs []string) (finished []FinishedCommit, _ error) {
 	for _, job := range jobs {
 		switch done, err := folder.finishCommit(ctx, job); {
 		case l.mode == modeOverwrite: // ignore any error, because this job replaces the folder's content anyway
 		case err != nil:
 			return nil, processor.Fatal("the commit of job %s to %s is unfinished, and must be finished first: fix this cause, and try again: %v", job, l.path, err)
-		case done && !l.retry.ownsCommit(job):
-			finished = append(finished, job)
+		case done != nil && !l.retry.ownsCommit(job):
+			finished = append(finished, *done)
 		}
 	}
 	return finished, nil
@@ -83,7 +87,7 @@ func (l *folderLayout) finishCommitsOf(ctx context.Context, folder commitFinishe
 
 // needsHandoverReceipt reports whether this job must leave a handover receipt when it finishes another job's commit.
 func (l *folderLayout) needsHandoverReceipt() bool {
-	return l.mode.removesOldFiles()
+	return l.mode.removesOldFiles() || l.mayAdoptCommit
 }
 
 // handoverReceiptName returns the name of an empty file that shows a job that another job has finished its commit. A
@@ -114,38 +118,40 @@ func (f *DiskFolder) listStagedJobs(context.Context) (jobs []string, _ error) {
 	return jobs, nil
 }
 
-func (f *DiskFolder) finishCommit(ctx context.Context, job string) (bool, error) {
+func (f *DiskFolder) finishCommit(ctx context.Context, job string) (*FinishedCommit, error) {
 	other := f.otherJobsFolder(job)
 	staging, _ := other.stagingPaths()
 	hasIntent := f.exists(filepath.Join(staging, source.CommitRecordName)) // look here first, because an undo renames the folder
 	if f.checkOwnedFolder(staging+source.RolledBackStagingSuffix) == nil { // an undo has begun, so complete it
-		return false, other.Discard(ctx)
+		return nil, other.Discard(ctx)
 	}
 	if !hasIntent {
-		return false, nil
+		return nil, nil
 	}
 	if err := f.checkOwnedFolder(staging); err != nil {
 		// Several users may append at the same time, so leave another user's commit alone.
 		if f.mode == modeAppend {
-			return false, nil
+			return nil, nil
 		}
-		return false, ignoreErrNotExist(err)
+		return nil, ignoreErrNotExist(err)
 	}
 
 	commit, list, err := other.readIntent(staging)
 	if err != nil {
-		return false, ignoreErrNotExist(err)
+		return nil, ignoreErrNotExist(err)
 	}
 	// A commit that creates the output folder never writes an intent, so this intent must be forged.
 	if found, err := commit.findStaging(); err == nil && commit.createsOutputByRename(found) {
-		return false, f.forgedCommitError(found)
+		return nil, f.forgedCommitError(found)
 	}
 
 	commit.leavesHandoverReceipt = f.needsHandoverReceipt()
-	if err := commit.applyAndCleanUp(ctx, list); err == nil || ctx.Err() != nil {
-		return err == nil, err
+	if err := commit.applyAndCleanUp(ctx, list); err == nil {
+		return commit.asFinishedCommit(list), nil
+	} else if ctx.Err() != nil {
+		return nil, err
 	}
-	return false, commit.Discard(ctx)
+	return nil, commit.Discard(ctx)
 }
 
 func (f *bucketFolder) listStagedJobs(ctx context.Context) ([]string, error) {
@@ -154,21 +160,24 @@ func (f *bucketFolder) listStagedJobs(ctx context.Context) ([]string, error) {
 	return anyJob.listOtherStagedJobs(ctx)
 }
 
-func (f *bucketFolder) finishCommit(ctx context.Context, job string) (bool, error) {
+func (f *bucketFolder) finishCommit(ctx context.Context, job string) (*FinishedCommit, error) {
 	other := f.otherJobsFolder(job)
 	commit, hasBegun, err := other.readDecidedCommit(ctx)
 	if err != nil {
-		return false, ignoreErrNotExist(err)
+		return nil, ignoreErrNotExist(err)
 	}
 	// An append may lack the permission to delete, and doesn't depend on a commit that has changed nothing yet.
 	if !hasBegun && f.onlyAppendsParts() && !commit.onlyAddsFiles() {
-		return false, nil
+		return nil, nil
 	}
 
 	commit.leavesHandoverReceipt = f.needsHandoverReceipt()
 	err = commit.applyAndCleanUp(ctx)
 	if isPermanent := errors.Is(err, fs.ErrNotExist) || errors.As(err, new(*processor.Failure)); isPermanent {
-		return false, other.Discard(ctx)
+		return nil, other.Discard(ctx)
 	}
-	return err == nil, err
+	if err != nil {
+		return nil, err
+	}
+	return commit.asFinishedCommit(commit.list), nil
 }

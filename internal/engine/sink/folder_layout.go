@@ -84,10 +84,13 @@ type folderLayout struct {
 	isResumedCommit bool
 	// leavesHandoverReceipt is set in a resumed commit that must leave its handoverReceiptName.
 	leavesHandoverReceipt bool
+	// mayAdoptCommit is set while a repeatable append is first planned; see folder_repeat.go.
+	mayAdoptCommit bool
+	// stagingMarkerSuffix ends the staging marker of a job without a bookmark.
+	stagingMarkerSuffix string
 
 	// The following fields are set only if the folder holds a Delta or Iceberg table.
 	dataFileOwner          string // see IsFileWrittenBy
-	stagingMarkerSuffix    string // the suffix of the staging marker
 	storedPartitionColumns int    // see format.EncoderOptions
 	hasComputedPartitions  bool   // the records are not sorted by partition, because some values are computed
 }
@@ -123,6 +126,7 @@ func newFolderLayout(r *dataroots.Roots, job *workpb.JobContext) folderLayout {
 		mustReserveNames:      !job.GetPlan().GetNamesChecked(),
 		partitionBy:           jobPartitionColumns(job),
 		inputFolder:           job.GetPlan().GetInputFolder(),
+		mayAdoptCommit:        IsRepeatableAppend(job) && job.GetStage() == nil,
 	}
 }
 

@@ -72,9 +72,15 @@ type OutputFolder interface {
 	// FindMissingParts returns, for each run that lacks one of its numbered files, the common prefix of those files'
 	// names.
 	FindMissingParts(ctx context.Context, runs []*workpb.BookmarkRun) ([]string, error)
-	// FinishCommits finishes any unfinished commits that have already begun to change the folder. It returns the
-	// IDs of the jobs that began them. It returns no IDs if this job will replace those jobs' results.
-	FinishCommits(ctx context.Context) (jobs []string, err error)
+	// FinishCommits finishes any unfinished commits that have already begun to change the folder, and returns them. It
+	// returns none if this job will replace their results. The caller must pass each of them to EndHandover.
+	FinishCommits(ctx context.Context) ([]FinishedCommit, error)
+	// EndHandover removes the handover receipt of a finished commit, if it has one. If wantsCommit is set, it first waits
+	// some seconds for a sign of life from the commit's job. It returns true if there was none, in which case the caller
+	// may count the commit as its own. See folder_repeat.go.
+	EndHandover(ctx context.Context, c FinishedCommit, wantsCommit bool) bool
+	// SetAppendDigest makes CreateStaging record a digest of the job's steps and input, of at most 32 characters.
+	SetAppendDigest(digest string)
 	// CheckInputsPreserved fails if the commit could remove an input file.
 	CheckInputsPreserved(inputs []*workpb.Fragment) error
 }

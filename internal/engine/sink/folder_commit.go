@@ -52,18 +52,24 @@ func (f *DiskFolder) applyAndCleanUp(ctx context.Context, list *workpb.CommitLis
 		return err
 	}
 
-	if err := f.sealStaging(); err != nil {
+	// A handover receipt is prepared before the commit point, and placed after it. Ignore errors in both steps: they
+	// mean that the commit's own job has got there first, and needs no receipt.
+	receipt, inside := f.handoverReceiptName(list), f.stagingPathOf(f.commitName)
+	leavesReceipt := receipt != "" && f.leavesHandoverReceipt
+	if leavesReceipt {
+		_ = f.placeEmptyFile(inside, inside, receipt)
+	}
+	hasSealed, err := f.sealStaging()
+	if err != nil {
 		return fmt.Errorf("end the commit: %w", err)
 	}
-	if f.wasUndone(list) {
+	if leavesReceipt {
+		_ = f.fsys.Rename(filepath.Join(inside+sealedDirSuffix, receipt), filepath.Join(f.path, receipt))
+	}
+	if !hasSealed && f.wasUndone(list) {
 		return processor.Fatal("another job has undone or replaced the commit to %s: run this job again", f.path)
 	}
 
-	// Ignore errors about the handover receipt: it can't be placed once the commit's own job has cleaned up.
-	receipt := f.handoverReceiptName(list)
-	if receipt != "" && f.leavesHandoverReceipt {
-		_ = f.placeEmptyFile(f.stagingPathOf(f.commitName)+sealedDirSuffix, f.path, receipt)
-	}
 	if err := f.Discard(ctx); err != nil { // don't fail the commit: the cleanup at the job's end tries again
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.commitName, "error", err)
 	}
@@ -122,8 +128,8 @@ func (f *DiskFolder) createOutputByRename(ctx context.Context, staging string, l
 }
 
 // sealStaging ends the commit by renaming the staging folder. It is called once all files are in place. Until then,
-// Discard would undo the commit.
-func (f *DiskFolder) sealStaging() error {
+// Discard would undo the commit. It returns false if the folder was already gone.
+func (f *DiskFolder) sealStaging() (hasSealed bool, _ error) {
 	inside, beside := f.stagingPaths()
 	for _, staging := range []string{inside, beside} {
 		if f.checkOwnedFolder(staging) != nil {
@@ -136,10 +142,11 @@ func (f *DiskFolder) sealStaging() error {
 			err = f.fsys.Rename(staging, sealed)
 		}
 		if ignoreErrNotExist(err) != nil {
-			return err
+			return false, err
 		}
+		hasSealed = hasSealed || err == nil
 	}
-	return nil
+	return hasSealed, nil
 }
 
 // wasUndone reports whether Discard took the staging folder before sealStaging could rename it. Call it after

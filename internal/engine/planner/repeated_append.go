@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"fmt"
@@ -65,13 +66,17 @@ func (p *planner) appendDigest() string {
 	if len(spec.GetSource().GetRecords()) > 0 || len(spec.GetSource().GetLists()) > 0 {
 		return ""
 	}
-	output := proto.CloneOf(spec.GetSink())
-	output.Files.Folder = "" // the commit was found there, however the path is spelled
+
+	// Leave out the paths, which run and submit spell differently. The listings below identify the input's files.
+	options, output := proto.CloneOf(cmp.Or(spec.GetSource(), &pb.Source{})), proto.CloneOf(spec.GetSink())
+	options.Files = nil
+	options.Folder = ""
+	output.Files.Folder = ""
 
 	hash := sha256.New()
 	fmt.Fprintln(hash, p.plan.GetBuild(), hashProto(&pb.JobSpec{
-		Source: spec.GetSource(), Tables: spec.GetTables(), TableOptions: spec.GetTableOptions(),
-		Stages: spec.GetStages(), Params: spec.GetParams(), TimeZone: spec.GetTimeZone(), Batch: spec.GetBatch(), Sink: output,
+		Source: options, TableOptions: spec.GetTableOptions(), Stages: spec.GetStages(),
+		Params: spec.GetParams(), TimeZone: spec.GetTimeZone(), Batch: spec.GetBatch(), Sink: output,
 	}))
 	for _, s := range jobspec.FlattenedStages(spec) {
 		if path, _, ok := jobspec.ParsePythonReference(s.GetPython()); ok {
@@ -91,6 +96,10 @@ func (p *planner) appendDigest() string {
 	inputs := []*input{p.source}
 	for _, name := range slices.Sorted(maps.Keys(p.tableInputsByName)) {
 		inputs = append(inputs, p.tableInputsByName[name])
+	}
+	isUnopened := func(t *workpb.Table) bool { return p.tableInputsByName[t.GetName()] == nil }
+	if slices.ContainsFunc(p.declaredTables, isUnopened) { // a program may read the table
+		return ""
 	}
 	for _, in := range inputs {
 		if !writeFileVersions(hash, in) {
@@ -112,13 +121,13 @@ func writeFileVersions(to io.Writer, in *input) bool {
 		in.inferred.FillPlan(files)
 	}
 
-	fmt.Fprintln(to, hashProto(in.listing.Snapshot))
+	fmt.Fprintln(to, in.tableName, hashProto(in.listing.Snapshot))
 	for _, f := range files.GetFragments() {
 		hasVersion := f.GetVersion() != "" || f.GetModifiedUnixNanos() != 0 || f.GetLake() != nil
-		if f.GetPath() != "" && !hasVersion {
+		if f.GetPath() != "" && !hasVersion || f.GetName() == "/dev/stdin" {
 			return false
 		}
-		fmt.Fprintf(to, "%q %s\n", f.GetPath(), source.FileVersion(f))
+		fmt.Fprintf(to, "%q %q %s\n", f.GetPath(), f.GetName(), source.FileVersion(f))
 	}
 	return true
 }

@@ -102,8 +102,8 @@ type Config struct {
 	// PreloadedJob is a job from an earlier run, which the coordinator loads when it starts. It may be nil, and must be
 	// nil if HasDurableLog is set.
 	PreloadedJob *StoredJob
-	// JobIDPrefix is the text before the number in a job ID. The default is a part of the log's name, followed by a
-	// hyphen.
+	// JobIDPrefix is the text before the number in a job ID. By default, each leader chooses its own; see
+	// jobIDCodec.
 	JobIDPrefix string
 
 	// MaxUploadBytes limits the bytes that a client uploads with a job. The default is 100 GiB.

@@ -7,6 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
@@ -54,17 +55,18 @@ func TestConfig_InvalidSettingGivesOneError(t *testing.T) {
 }
 
 func TestJobIDCodec_RoundTripsAndRejectsMalformedIDs(t *testing.T) {
-	n := newJobIDCodec(consensus.LogName{1, 2, 3, 4})
-	for _, id := range []model.JobID{1, 9, 10, 1<<64 - 1} {
+	n := newJobIDCodec(consensus.LogName{1, 2, 3, 4}, &state.State{JobIDRanges: []state.JobIDRange{{FirstJob: 9, Salt: 1 << 31}, {FirstJob: 11, Salt: 1 << 30}}})
+	// The first jobs have no salt, as in a log whose leaders chose none.
+	for id, want := range map[model.JobID]string{1: "aebag-1", 8: "aebag-8", 9: "qebag-9", 10: "qebag-10", 11: "iebag-11", 1<<64 - 1: "iebag-18446744073709551615"} {
+		if got := n.format(id); got != want || !jobIDPattern.MatchString(got) {
+			t.Errorf("job %d has the ID %s, want %s", id, got, want)
+		}
 		if got, err := n.parse(n.format(id)); got != id || err != nil {
 			t.Errorf("job %d is parsed as %d, %v", id, got, err)
 		}
 	}
-	if name := n.format(1); !jobIDPattern.MatchString(name) || name != newJobIDCodec(consensus.LogName{1, 2, 3, 4}).format(1) {
-		t.Errorf("the first job's ID %s is malformed or not stable", name)
-	}
-	p := n.prefix
-	for _, name := range []string{"", p, p + "x", p + "01", p + "0", p + "+1", p + "-1", p + "18446744073709551616", "other-1", "1"} {
+	const p = "aebag-"
+	for _, name := range []string{"", p, p + "x", p + "01", p + "0", p + "+1", p + "-1", p + "18446744073709551616", "other-1", "1", p + "9", "qebag-1"} {
 		if id, err := n.parse(name); id != 0 || err == nil || api.CodeOf(err) != api.NotFound {
 			t.Errorf("%q: got job %d, %v, want NOT_FOUND", name, id, err)
 		}

@@ -1,7 +1,6 @@
 package coordinator
 
 import (
-	"cmp"
 	"context"
 	"encoding/binary"
 	"log/slog"
@@ -91,7 +90,6 @@ func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 	l := &leader{
 		c:                loop.c,
 		logger:           loop.logger,
-		idCodec:          jobIDCodec{prefix: cmp.Or(config.JobIDPrefix, newJobIDCodec(leading.LogName).prefix)},
 		leaderTermFence:  model.Fence{LogID: logID, Term: term},
 		logName:          leading.LogName,
 		lastInheritedJob: inherited.LastJobID,
@@ -119,7 +117,11 @@ func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 
 	// Count the durable facts before the new ledger, which modifies the inherited state, can add its own.
 	durableFacts := inherited.FactCount
-	l.ledger = ledger.New(config.ledgerConfig(), inherited, logID, term, loop.c.wallTimeIgnoringForwardJumps())
+	ledgerConfig := config.ledgerConfig()
+	ledgerConfig.JobIDSalt = rand.Uint32()
+	l.ledger = ledger.New(ledgerConfig, inherited, logID, term, loop.c.wallTimeIgnoringForwardJumps())
+	l.idCodec = newJobIDCodec(leading.LogName, l.ledger.State())
+	l.idCodec.fixedPrefix = config.JobIDPrefix
 	var durableLog dispatch.Log // must be a nil interface, and not a nil pointer, if there is no log
 	if loop.durableLog != nil {
 		durableLog = loop.durableLog

@@ -56,6 +56,11 @@ func CheckStore(ctx context.Context, s store.Store) (report log.CheckReport, err
 	}
 
 	err = reportDamagedObjects(ctx, s, logged.Jobs, &report)
+
+	ids := newJobIDCodec(report.LogName, logged)
+	for i, f := range report.Findings {
+		report.Findings[i].Job = ids.jobIDForObject(f.Object)
+	}
 	return report, err
 }
 

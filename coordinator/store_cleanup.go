@@ -149,8 +149,8 @@ func (h *storeHousekeeper) deletionsDone(id model.JobID) <-chan struct{} {
 	return nil
 }
 
-// sweepMissedDeletions repeats the deletions that an earlier leader may have missed. It calls repeatJobDeletions for
-// every job that has objects in the store.
+// sweepMissedDeletions repeats the deletions that an earlier leader may have missed. It looks at every job that
+// has objects in the store.
 func (h *storeHousekeeper) sweepMissedDeletions() {
 	h.enqueueOp(&h.deletionQueue, storeOp{run: func(ctx context.Context) error {
 		for after := jobdata.RootPrefix; ; {
@@ -159,11 +159,34 @@ func (h *storeHousekeeper) sweepMissedDeletions() {
 				return err
 			}
 			after = jobdata.JobPrefix(id) + "~" // sorts after all of this job's objects
-			if err := h.l.enqueue(ctx, func() { h.repeatJobDeletions(model.JobID(id)) }); err != nil {
+			if model.JobID(id) > h.l.lastInheritedJob {
+				err = h.deleteLostJobsLogs(ctx, model.JobID(id))
+			} else {
+				err = h.l.enqueue(ctx, func() { h.repeatJobDeletions(model.JobID(id)) })
+			}
+			if err != nil {
 				return err
 			}
 		}
 	}})
+}
+
+// deleteLostJobsLogs deletes the program logs of a job that the log has lost, because the next job with that number
+// would show them as its own. It lists them before it checks that the number is still free, so it can't delete a new
+// job's logs.
+func (h *storeHousekeeper) deleteLostJobsLogs(ctx context.Context, id model.JobID) error {
+	var logs objectDeletion
+	for object, err := range h.store.List(ctx, jobdata.ProgramLogPrefix(uint64(id)), "") {
+		if err != nil {
+			return err
+		}
+		logs.objects = append(logs.objects, object.Name)
+	}
+	return h.l.enqueue(ctx, func() {
+		if id > h.l.ledger.State().LastJobID {
+			h.enqueueOp(&h.deletionQueue, storeOp{run: func(ctx context.Context) error { return logs.deleteObjects(ctx, h.store) }})
+		}
+	})
 }
 
 // sweepStreamQueues deletes the objects that earlier leaders were creating or deleting in a stream's queues when they

@@ -14,6 +14,9 @@ type Config struct {
 	Fleet       workers.Config
 	BatchSizing batching.Config
 
+	// JobIDSalt is the random part of the IDs of the jobs that are submitted in this term. The ledger only logs it.
+	JobIDSalt uint32
+
 	// FailoverGrace is how long a new leader waits for the previous leader's workers.
 	FailoverGrace time.Duration
 	// LeaderFreezeThreshold is the threshold for detecting that the leader's process was frozen: a step comes at least

@@ -39,6 +39,7 @@ type CheckReport struct {
 type Finding struct {
 	Object  string
 	Problem string
+	Job     string // the ID of the job that owns the object; Check leaves it empty
 }
 
 // String returns the object's name and its problem.

@@ -28,7 +28,7 @@ func (s *State) Apply(f Fact) error {
 func (s *State) applyFact(f Fact) error {
 	switch f := f.(type) {
 	case *facts.TermBegan:
-		return s.applyTermBegan(model.Term(f.Term))
+		return s.applyTermBegan(model.Term(f.Term), f.JobIdSalt)
 	case *facts.WorkerJoined:
 		s.KnownWorkers = insertSorted(s.KnownWorkers, model.WorkerID(f.Worker))
 		s.setCertificate(model.WorkerID(f.Worker), f.CertificateName)
@@ -58,7 +58,7 @@ func (s *State) applyFact(f Fact) error {
 	return nil
 }
 
-func (s *State) applyTermBegan(term model.Term) error {
+func (s *State) applyTermBegan(term model.Term, jobIDSalt uint32) error {
 	if last := s.CurrentTerm(); term <= last {
 		return fmt.Errorf("term %d begins after term %d", term, last)
 	}
@@ -66,6 +66,12 @@ func (s *State) applyTermBegan(term model.Term) error {
 		s.LeaderTerms = slices.Delete(s.LeaderTerms, 0, 1)
 	}
 	s.LeaderTerms = append(s.LeaderTerms, TermStart{Number: term, FactsBefore: s.FactCount})
+
+	// Drop the previous term's range if no job was submitted in it.
+	s.JobIDRanges = slices.DeleteFunc(s.JobIDRanges, func(r JobIDRange) bool { return r.FirstJob > s.LastJobID })
+	if jobIDSalt != 0 || len(s.JobIDRanges) > 0 {
+		s.JobIDRanges = append(s.JobIDRanges, JobIDRange{FirstJob: s.LastJobID + 1, Salt: jobIDSalt})
+	}
 
 	// Include the jobs that have no plan yet, because a leader grants leases before the plan is durable.
 	for _, job := range s.Jobs {

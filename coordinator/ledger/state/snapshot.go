@@ -26,6 +26,7 @@ func (s *State) CaptureSnapshot() (encode func() []byte) {
 		FactCount:           s.FactCount,
 		LeaderTerms:         mapSlice(s.LeaderTerms, TermStart.toProto),
 		LastJobId:           uint64(s.LastJobID),
+		JobIdRanges:         mapSlice(s.JobIDRanges, JobIDRange.toProto),
 		Jobs:                mapSlice(s.Jobs, (*Job).toProto),
 		Keys:                mapSlice(s.SubmissionKeys, (*SubmissionKey).toProto),
 		CordonedWorkers:     convertStrings[string](s.CordonedWorkers),
@@ -43,6 +44,10 @@ func (s *State) CaptureSnapshot() (encode func() []byte) {
 		CommittedOffsets: slices.Clone(s.LastCommits),
 	}
 	return func() []byte { return model.MustMarshal(m) }
+}
+
+func (r JobIDRange) toProto() *facts.JobIDRange {
+	return &facts.JobIDRange{FirstJob: uint64(r.FirstJob), Salt: r.Salt}
 }
 
 func (t TermStart) toProto() *facts.TermStart {

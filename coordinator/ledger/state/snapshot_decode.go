@@ -21,6 +21,7 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	s := New()
 	s.FactCount = m.FactCount
 	s.LastJobID = model.JobID(m.LastJobId)
+	s.JobIDRanges = mapSlice(m.JobIdRanges, jobIDRangeFromProto)
 	s.LeaderTerms = mapSlice(m.LeaderTerms, termStartFromProto)
 	s.Jobs = mapSlice(m.Jobs, d.decodeJob)
 	s.SubmissionKeys = mapSlice(m.Keys, submissionKeyFromProto)
@@ -44,6 +45,10 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 		s.submissionKeysByID[submissionKeyID{k.User, k.Name}] = k
 	}
 	return s, nil
+}
+
+func jobIDRangeFromProto(m *facts.JobIDRange) JobIDRange {
+	return JobIDRange{FirstJob: model.JobID(m.FirstJob), Salt: m.Salt}
 }
 
 func termStartFromProto(m *facts.TermStart) TermStart {

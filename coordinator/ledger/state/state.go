@@ -22,6 +22,7 @@ type State struct {
 	FactCount      uint64      // the number of facts applied
 	LeaderTerms    []TermStart // the latest terms, ascending
 	LastJobID      model.JobID
+	JobIDRanges    []JobIDRange     // ascending; the jobs before the first range have no salt
 	Jobs           []*Job           // sorted by ID
 	SubmissionKeys []*SubmissionKey // submission keys, sorted by job
 	// CordonedWorkers lists the names that are cordoned. KnownWorkers lists the workers that have attached, and
@@ -55,6 +56,13 @@ type LeaderLiveness struct {
 type TermStart struct {
 	Number      model.Term
 	FactsBefore uint64 // the number of facts before the term began
+}
+
+// JobIDRange begins a range of jobs whose IDs have the same salt, which is their random part. The range ends where the
+// next one begins. Ranges are never dropped, because streams and submission keys refer to forgotten jobs.
+type JobIDRange struct {
+	FirstJob model.JobID
+	Salt     uint32
 }
 
 // maxRetainedTerms is how many terms are remembered. Leases from older terms are void.

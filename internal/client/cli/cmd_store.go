@@ -219,7 +219,7 @@ func newStoreCheckJSON(r log.CheckReport, runs, bookmarks int) storeCheckJSON {
 		Problems:      []storeProblemJSON{},
 	}
 	for _, f := range r.Findings {
-		v.Problems = append(v.Problems, storeProblemJSON(f))
+		v.Problems = append(v.Problems, storeProblemJSON{Object: f.Object, Problem: f.Problem})
 	}
 	return v
 }
@@ -228,8 +228,8 @@ func newStoreCheckJSON(r log.CheckReport, runs, bookmarks int) storeCheckJSON {
 func (a *app) printStoreReport(r log.CheckReport, runs, bookmarks int) error {
 	for _, f := range r.Findings {
 		line := view.Sanitize(f.String())
-		if job := coordinator.JobIDForObject(r.LogName, f.Object); job != "" {
-			line += " (job " + job + ")"
+		if f.Job != "" {
+			line += " (job " + f.Job + ")"
 		}
 		if err := a.printf("%s\n", line); err != nil {
 			return err

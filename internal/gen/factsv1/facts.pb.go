@@ -613,8 +613,10 @@ func (*Fact_JobWarned) isFact_Change() {}
 
 // TermBegan: a leader began its term.
 type TermBegan struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Term          uint64                 `protobuf:"varint,1,opt,name=term" json:"term,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Term  uint64                 `protobuf:"varint,1,opt,name=term" json:"term,omitempty"`
+	// The random part of the IDs of the jobs that are submitted in this term; 0 for none.
+	JobIdSalt     uint32 `protobuf:"fixed32,2,opt,name=job_id_salt,json=jobIdSalt" json:"job_id_salt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -652,6 +654,13 @@ func (*TermBegan) Descriptor() ([]byte, []int) {
 func (x *TermBegan) GetTerm() uint64 {
 	if x != nil {
 		return x.Term
+	}
+	return 0
+}
+
+func (x *TermBegan) GetJobIdSalt() uint32 {
+	if x != nil {
+		return x.JobIdSalt
 	}
 	return 0
 }
@@ -3700,9 +3709,10 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"jobRevised\x12=\n" +
 	"\n" +
 	"job_warned\x18! \x01(\v2\x1c.millrace.facts.v1.JobWarnedH\x00R\tjobWarnedB\b\n" +
-	"\x06change\"\x1f\n" +
+	"\x06change\"?\n" +
 	"\tTermBegan\x12\x12\n" +
-	"\x04term\x18\x01 \x01(\x04R\x04term\"Q\n" +
+	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x1e\n" +
+	"\vjob_id_salt\x18\x02 \x01(\aR\tjobIdSalt\"Q\n" +
 	"\fWorkerJoined\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
 	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\")\n" +

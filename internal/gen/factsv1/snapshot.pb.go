@@ -47,6 +47,7 @@ type Snapshot struct {
 	LacksWorkers        bool                   `protobuf:"varint,13,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
 	CommittedOffsets    []*CommittedOffsets    `protobuf:"bytes,14,rep,name=committed_offsets,json=committedOffsets" json:"committed_offsets,omitempty"`
 	HeardWorkers        int64                  `protobuf:"varint,15,opt,name=heard_workers,json=heardWorkers" json:"heard_workers,omitempty"`
+	JobIdRanges         []*JobIDRange          `protobuf:"bytes,30,rep,name=job_id_ranges,json=jobIdRanges" json:"job_id_ranges,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -193,6 +194,66 @@ func (x *Snapshot) GetHeardWorkers() int64 {
 	return 0
 }
 
+func (x *Snapshot) GetJobIdRanges() []*JobIDRange {
+	if x != nil {
+		return x.JobIdRanges
+	}
+	return nil
+}
+
+// JobIDRange begins a range of jobs whose IDs have the same random part.
+type JobIDRange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	FirstJob      uint64                 `protobuf:"varint,1,opt,name=first_job,json=firstJob" json:"first_job,omitempty"`
+	Salt          uint32                 `protobuf:"fixed32,2,opt,name=salt" json:"salt,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobIDRange) Reset() {
+	*x = JobIDRange{}
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobIDRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobIDRange) ProtoMessage() {}
+
+func (x *JobIDRange) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobIDRange.ProtoReflect.Descriptor instead.
+func (*JobIDRange) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *JobIDRange) GetFirstJob() uint64 {
+	if x != nil {
+		return x.FirstJob
+	}
+	return 0
+}
+
+func (x *JobIDRange) GetSalt() uint32 {
+	if x != nil {
+		return x.Salt
+	}
+	return 0
+}
+
 // TermStart marks the start of a leader's term.
 type TermStart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -204,7 +265,7 @@ type TermStart struct {
 
 func (x *TermStart) Reset() {
 	*x = TermStart{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[1]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -216,7 +277,7 @@ func (x *TermStart) String() string {
 func (*TermStart) ProtoMessage() {}
 
 func (x *TermStart) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[1]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -229,7 +290,7 @@ func (x *TermStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TermStart.ProtoReflect.Descriptor instead.
 func (*TermStart) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{1}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *TermStart) GetNumber() uint64 {
@@ -264,7 +325,7 @@ type SubmissionKey struct {
 
 func (x *SubmissionKey) Reset() {
 	*x = SubmissionKey{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[2]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -276,7 +337,7 @@ func (x *SubmissionKey) String() string {
 func (*SubmissionKey) ProtoMessage() {}
 
 func (x *SubmissionKey) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[2]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -289,7 +350,7 @@ func (x *SubmissionKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmissionKey.ProtoReflect.Descriptor instead.
 func (*SubmissionKey) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{2}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *SubmissionKey) GetName() string {
@@ -366,7 +427,7 @@ type WorkerCertificate struct {
 
 func (x *WorkerCertificate) Reset() {
 	*x = WorkerCertificate{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[3]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -378,7 +439,7 @@ func (x *WorkerCertificate) String() string {
 func (*WorkerCertificate) ProtoMessage() {}
 
 func (x *WorkerCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[3]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -391,7 +452,7 @@ func (x *WorkerCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerCertificate.ProtoReflect.Descriptor instead.
 func (*WorkerCertificate) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{3}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *WorkerCertificate) GetWorker() string {
@@ -476,7 +537,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[4]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -488,7 +549,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[4]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -501,7 +562,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{4}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Job) GetId() uint64 {
@@ -887,7 +948,7 @@ type StreamQueue struct {
 
 func (x *StreamQueue) Reset() {
 	*x = StreamQueue{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[5]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -899,7 +960,7 @@ func (x *StreamQueue) String() string {
 func (*StreamQueue) ProtoMessage() {}
 
 func (x *StreamQueue) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[5]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -912,7 +973,7 @@ func (x *StreamQueue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamQueue.ProtoReflect.Descriptor instead.
 func (*StreamQueue) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{5}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *StreamQueue) GetStart() int64 {
@@ -947,7 +1008,7 @@ type PauseClock struct {
 
 func (x *PauseClock) Reset() {
 	*x = PauseClock{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[6]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -959,7 +1020,7 @@ func (x *PauseClock) String() string {
 func (*PauseClock) ProtoMessage() {}
 
 func (x *PauseClock) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[6]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -972,7 +1033,7 @@ func (x *PauseClock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseClock.ProtoReflect.Descriptor instead.
 func (*PauseClock) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{6}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PauseClock) GetEndedPausesTotal() int64 {
@@ -1006,7 +1067,7 @@ type SavedProgress struct {
 
 func (x *SavedProgress) Reset() {
 	*x = SavedProgress{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1018,7 +1079,7 @@ func (x *SavedProgress) String() string {
 func (*SavedProgress) ProtoMessage() {}
 
 func (x *SavedProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1031,7 +1092,7 @@ func (x *SavedProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedProgress.ProtoReflect.Descriptor instead.
 func (*SavedProgress) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{7}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SavedProgress) GetPlan() *workv1.Plan {
@@ -1125,7 +1186,7 @@ type Stage struct {
 
 func (x *Stage) Reset() {
 	*x = Stage{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1137,7 +1198,7 @@ func (x *Stage) String() string {
 func (*Stage) ProtoMessage() {}
 
 func (x *Stage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1150,7 +1211,7 @@ func (x *Stage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stage.ProtoReflect.Descriptor instead.
 func (*Stage) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{8}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Stage) GetWidth() int64 {
@@ -1350,7 +1411,7 @@ type DoneRanges struct {
 
 func (x *DoneRanges) Reset() {
 	*x = DoneRanges{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1362,7 +1423,7 @@ func (x *DoneRanges) String() string {
 func (*DoneRanges) ProtoMessage() {}
 
 func (x *DoneRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1375,7 +1436,7 @@ func (x *DoneRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DoneRanges.ProtoReflect.Descriptor instead.
 func (*DoneRanges) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{9}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DoneRanges) GetBounds() []int64 {
@@ -1419,7 +1480,7 @@ type FailedRange struct {
 
 func (x *FailedRange) Reset() {
 	*x = FailedRange{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[10]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1431,7 +1492,7 @@ func (x *FailedRange) String() string {
 func (*FailedRange) ProtoMessage() {}
 
 func (x *FailedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[10]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1444,7 +1505,7 @@ func (x *FailedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailedRange.ProtoReflect.Descriptor instead.
 func (*FailedRange) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{10}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *FailedRange) GetFrom() int64 {
@@ -1528,7 +1589,7 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x8d\x06\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xd0\x06\n" +
 	"\bSnapshot\x12\x1d\n" +
 	"\n" +
 	"fact_count\x18\x01 \x01(\x04R\tfactCount\x12?\n" +
@@ -1549,7 +1610,12 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"hasStandby\x12#\n" +
 	"\rlacks_workers\x18\r \x01(\bR\flacksWorkers\x12P\n" +
 	"\x11committed_offsets\x18\x0e \x03(\v2#.millrace.facts.v1.CommittedOffsetsR\x10committedOffsets\x12#\n" +
-	"\rheard_workers\x18\x0f \x01(\x03R\fheardWorkers\"F\n" +
+	"\rheard_workers\x18\x0f \x01(\x03R\fheardWorkers\x12A\n" +
+	"\rjob_id_ranges\x18\x1e \x03(\v2\x1d.millrace.facts.v1.JobIDRangeR\vjobIdRanges\"=\n" +
+	"\n" +
+	"JobIDRange\x12\x1b\n" +
+	"\tfirst_job\x18\x01 \x01(\x04R\bfirstJob\x12\x12\n" +
+	"\x04salt\x18\x02 \x01(\aR\x04salt\"F\n" +
 	"\tTermStart\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12!\n" +
 	"\ffacts_before\x18\x02 \x01(\x04R\vfactsBefore\"\xc5\x02\n" +
@@ -1705,88 +1771,90 @@ func file_millrace_facts_v1_snapshot_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_snapshot_proto_rawDescData
 }
 
-var file_millrace_facts_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_millrace_facts_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*Snapshot)(nil),              // 0: millrace.facts.v1.Snapshot
-	(*TermStart)(nil),             // 1: millrace.facts.v1.TermStart
-	(*SubmissionKey)(nil),         // 2: millrace.facts.v1.SubmissionKey
-	(*WorkerCertificate)(nil),     // 3: millrace.facts.v1.WorkerCertificate
-	(*Job)(nil),                   // 4: millrace.facts.v1.Job
-	(*StreamQueue)(nil),           // 5: millrace.facts.v1.StreamQueue
-	(*PauseClock)(nil),            // 6: millrace.facts.v1.PauseClock
-	(*SavedProgress)(nil),         // 7: millrace.facts.v1.SavedProgress
-	(*Stage)(nil),                 // 8: millrace.facts.v1.Stage
-	(*DoneRanges)(nil),            // 9: millrace.facts.v1.DoneRanges
-	(*FailedRange)(nil),           // 10: millrace.facts.v1.FailedRange
-	(*GroupCordon)(nil),           // 11: millrace.facts.v1.GroupCordon
-	(*CommittedOffsets)(nil),      // 12: millrace.facts.v1.CommittedOffsets
-	(*workv1.JobIdentity)(nil),    // 13: millrace.work.v1.JobIdentity
-	(*JobSettings)(nil),           // 14: millrace.facts.v1.JobSettings
-	(millracev1.JobState)(0),      // 15: millrace.v1.JobState
-	(*JobFailure)(nil),            // 16: millrace.facts.v1.JobFailure
-	(*workv1.Plan)(nil),           // 17: millrace.work.v1.Plan
-	(*millracev1.SlotTime)(nil),   // 18: millrace.v1.SlotTime
-	(*millracev1.Note)(nil),       // 19: millrace.v1.Note
-	(*millracev1.Failure)(nil),    // 20: millrace.v1.Failure
-	(*workv1.LakeSnapshot)(nil),   // 21: millrace.work.v1.LakeSnapshot
-	(*workv1.Commit)(nil),         // 22: millrace.work.v1.Commit
-	(*Producer)(nil),              // 23: millrace.facts.v1.Producer
-	(*millracev1.Counters)(nil),   // 24: millrace.v1.Counters
-	(*RangeStarted)(nil),          // 25: millrace.facts.v1.RangeStarted
-	(*workv1.Output)(nil),         // 26: millrace.work.v1.Output
-	(*workv1.Fence)(nil),          // 27: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 28: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 29: millrace.work.v1.PostponedRetry
+	(*JobIDRange)(nil),            // 1: millrace.facts.v1.JobIDRange
+	(*TermStart)(nil),             // 2: millrace.facts.v1.TermStart
+	(*SubmissionKey)(nil),         // 3: millrace.facts.v1.SubmissionKey
+	(*WorkerCertificate)(nil),     // 4: millrace.facts.v1.WorkerCertificate
+	(*Job)(nil),                   // 5: millrace.facts.v1.Job
+	(*StreamQueue)(nil),           // 6: millrace.facts.v1.StreamQueue
+	(*PauseClock)(nil),            // 7: millrace.facts.v1.PauseClock
+	(*SavedProgress)(nil),         // 8: millrace.facts.v1.SavedProgress
+	(*Stage)(nil),                 // 9: millrace.facts.v1.Stage
+	(*DoneRanges)(nil),            // 10: millrace.facts.v1.DoneRanges
+	(*FailedRange)(nil),           // 11: millrace.facts.v1.FailedRange
+	(*GroupCordon)(nil),           // 12: millrace.facts.v1.GroupCordon
+	(*CommittedOffsets)(nil),      // 13: millrace.facts.v1.CommittedOffsets
+	(*workv1.JobIdentity)(nil),    // 14: millrace.work.v1.JobIdentity
+	(*JobSettings)(nil),           // 15: millrace.facts.v1.JobSettings
+	(millracev1.JobState)(0),      // 16: millrace.v1.JobState
+	(*JobFailure)(nil),            // 17: millrace.facts.v1.JobFailure
+	(*workv1.Plan)(nil),           // 18: millrace.work.v1.Plan
+	(*millracev1.SlotTime)(nil),   // 19: millrace.v1.SlotTime
+	(*millracev1.Note)(nil),       // 20: millrace.v1.Note
+	(*millracev1.Failure)(nil),    // 21: millrace.v1.Failure
+	(*workv1.LakeSnapshot)(nil),   // 22: millrace.work.v1.LakeSnapshot
+	(*workv1.Commit)(nil),         // 23: millrace.work.v1.Commit
+	(*Producer)(nil),              // 24: millrace.facts.v1.Producer
+	(*millracev1.Counters)(nil),   // 25: millrace.v1.Counters
+	(*RangeStarted)(nil),          // 26: millrace.facts.v1.RangeStarted
+	(*workv1.Output)(nil),         // 27: millrace.work.v1.Output
+	(*workv1.Fence)(nil),          // 28: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 29: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 30: millrace.work.v1.PostponedRetry
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
-	1,  // 0: millrace.facts.v1.Snapshot.leader_terms:type_name -> millrace.facts.v1.TermStart
-	4,  // 1: millrace.facts.v1.Snapshot.jobs:type_name -> millrace.facts.v1.Job
-	2,  // 2: millrace.facts.v1.Snapshot.keys:type_name -> millrace.facts.v1.SubmissionKey
-	11, // 3: millrace.facts.v1.Snapshot.group_cordons:type_name -> millrace.facts.v1.GroupCordon
-	3,  // 4: millrace.facts.v1.Snapshot.worker_certificates:type_name -> millrace.facts.v1.WorkerCertificate
-	12, // 5: millrace.facts.v1.Snapshot.committed_offsets:type_name -> millrace.facts.v1.CommittedOffsets
-	13, // 6: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
-	14, // 7: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
-	15, // 8: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
-	6,  // 9: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	16, // 10: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
-	17, // 11: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
-	8,  // 12: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
-	18, // 13: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
-	19, // 14: millrace.facts.v1.Job.warnings:type_name -> millrace.v1.Note
-	20, // 15: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
-	20, // 16: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
-	8,  // 17: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
-	20, // 18: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	21, // 19: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	7,  // 20: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
-	22, // 21: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
-	7,  // 22: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
-	5,  // 23: millrace.facts.v1.Job.stream_input:type_name -> millrace.facts.v1.StreamQueue
-	23, // 24: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
-	5,  // 25: millrace.facts.v1.Job.stream_results:type_name -> millrace.facts.v1.StreamQueue
-	9,  // 26: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
-	17, // 27: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
-	8,  // 28: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
-	20, // 29: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
-	6,  // 30: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	9,  // 31: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
-	10, // 32: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	24, // 33: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
-	24, // 34: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
-	8,  // 35: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
-	25, // 36: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
-	9,  // 37: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
-	26, // 38: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	27, // 39: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
-	28, // 40: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	20, // 41: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	29, // 42: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	43, // [43:43] is the sub-list for method output_type
-	43, // [43:43] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	2,  // 0: millrace.facts.v1.Snapshot.leader_terms:type_name -> millrace.facts.v1.TermStart
+	5,  // 1: millrace.facts.v1.Snapshot.jobs:type_name -> millrace.facts.v1.Job
+	3,  // 2: millrace.facts.v1.Snapshot.keys:type_name -> millrace.facts.v1.SubmissionKey
+	12, // 3: millrace.facts.v1.Snapshot.group_cordons:type_name -> millrace.facts.v1.GroupCordon
+	4,  // 4: millrace.facts.v1.Snapshot.worker_certificates:type_name -> millrace.facts.v1.WorkerCertificate
+	13, // 5: millrace.facts.v1.Snapshot.committed_offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	1,  // 6: millrace.facts.v1.Snapshot.job_id_ranges:type_name -> millrace.facts.v1.JobIDRange
+	14, // 7: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
+	15, // 8: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
+	16, // 9: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
+	7,  // 10: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	17, // 11: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
+	18, // 12: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
+	9,  // 13: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
+	19, // 14: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
+	20, // 15: millrace.facts.v1.Job.warnings:type_name -> millrace.v1.Note
+	21, // 16: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
+	21, // 17: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
+	9,  // 18: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
+	21, // 19: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	22, // 20: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	8,  // 21: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
+	23, // 22: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
+	8,  // 23: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
+	6,  // 24: millrace.facts.v1.Job.stream_input:type_name -> millrace.facts.v1.StreamQueue
+	24, // 25: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
+	6,  // 26: millrace.facts.v1.Job.stream_results:type_name -> millrace.facts.v1.StreamQueue
+	10, // 27: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
+	18, // 28: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
+	9,  // 29: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
+	21, // 30: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
+	7,  // 31: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	10, // 32: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
+	11, // 33: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
+	25, // 34: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
+	25, // 35: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
+	9,  // 36: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
+	26, // 37: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
+	10, // 38: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
+	27, // 39: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	28, // 40: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
+	29, // 41: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	21, // 42: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	30, // 43: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	44, // [44:44] is the sub-list for method output_type
+	44, // [44:44] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }
@@ -1801,7 +1869,7 @@ func file_millrace_facts_v1_snapshot_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_snapshot_proto_rawDesc), len(file_millrace_facts_v1_snapshot_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

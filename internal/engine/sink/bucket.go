@@ -228,7 +228,9 @@ func (f *bucketFolder) reviseCommitList(ctx context.Context, planned *workpb.Com
 }
 
 // buildCommitList returns the commit list for files that have their final names, given the folder's current content.
-func (f *bucketFolder) buildCommitList(ctx context.Context, files []*workpb.OutputFile, aliases []string) (_ *workpb.CommitList, err error) {
+func (f *bucketFolder) buildCommitList(
+	ctx context.Context, files []*workpb.OutputFile, aliases []string,
+) (_ *workpb.CommitList, err error) {
 	list := &workpb.CommitList{Files: files}
 	switch {
 	case f.mode.removesOldFiles():

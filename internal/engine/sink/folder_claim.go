@@ -96,7 +96,9 @@ func (l *folderLayout) decideCommit(ctx context.Context, folder claimFolder, pla
 }
 
 // tryDecideCommit makes one attempt at the steps above.
-func (l *folderLayout) tryDecideCommit(ctx context.Context, folder claimFolder, planned *workpb.CommitList, yields bool) (*workpb.CommitList, error) {
+func (l *folderLayout) tryDecideCommit(
+	ctx context.Context, folder claimFolder, planned *workpb.CommitList, yields bool,
+) (*workpb.CommitList, error) {
 	claim := exclusiveClaimPrefix + rand.Text()
 	if l.onlyAppendsParts() {
 		claim = sharedClaimPrefix + rand.Text()

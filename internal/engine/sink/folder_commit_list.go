@@ -73,7 +73,9 @@ func (f *DiskFolder) reviseCommitList(ctx context.Context, planned *workpb.Commi
 }
 
 // buildCommitList returns the commit list for files that have their final names, given the folder's current content.
-func (f *DiskFolder) buildCommitList(ctx context.Context, staging string, files []*workpb.OutputFile, aliases []string) (*workpb.CommitList, error) {
+func (f *DiskFolder) buildCommitList(
+	ctx context.Context, staging string, files []*workpb.OutputFile, aliases []string,
+) (*workpb.CommitList, error) {
 	if err := f.Check(ctx); err != nil {
 		return nil, err // another job has written to the folder since this job was planned
 	}

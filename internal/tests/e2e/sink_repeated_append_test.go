@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -44,15 +45,19 @@ func TestAppend_RepeatedAfterKilledCommit(t *testing.T) {
 		killed, repeated []string // the repeated job is the killed one by default
 		newInput         string
 		wantSum          string
+		isQuick          bool
 	}{
-		"without input": {killed: []string{"SELECT range AS k, 1 AS v FROM range(300)"}, wantSum: "300"},
+		"without input": {killed: []string{"SELECT range AS k, 1 AS v FROM range(300)"}, wantSum: "300", isQuick: true},
 		"same file":     {killed: []string{fromFile, "in.csv"}, wantSum: "300"},
-		"changed file":  {killed: []string{fromFile, "in.csv"}, newInput: "v\n2\n", wantSum: "900"},
+		"changed file":  {killed: []string{fromFile, "in.csv"}, newInput: "v\n2\n", wantSum: "900", isQuick: true},
 		"changed table": {killed: []string{"SELECT range AS k, v FROM 'in.csv', range(300)"}, newInput: "v\n2\n", wantSum: "900"},
 		"other query":   {killed: []string{fromFile, "in.csv"}, repeated: []string{fromFile + " WHERE k < 100", "in.csv"}, wantSum: "400"},
 		"pipe":          {killed: []string{fromFile, "--format=csv", "-"}, wantSum: "600"},
 	} {
 		t.Run(name, func(t *testing.T) {
+			if !c.isQuick {
+				longtest.Skip(t)
+			}
 			w := newQuickEnv(t)
 			w.write("in.csv", "v\n1\n")
 			args := c.killed

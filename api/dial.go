@@ -2,16 +2,23 @@ package api
 
 import (
 	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
 	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
 	grpcbackoff "google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/millrace/millrace/internal/base/login"
 	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/base/sameuser"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
@@ -23,7 +30,8 @@ const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
 const connectTimeout = 5 * time.Second
 
 // Dial returns a client for the coordinator at addr ("host:port"). The client uses TLS if you pass [WithLogin],
-// [WithPKI] or [WithTLS]. Without TLS, it trusts any process that listens at addr, as millrace --server does.
+// [WithPKI] or [WithTLS]. Without TLS, it refuses a server on a loopback address that belongs to another Unix user
+// than this one or root, unless you pass [WithInsecure].
 //
 // Addr may list several coordinators of one cluster, separated by commas. Calls go to the
 // leader, and follow a failover. If an address doesn't accept a connection within 250 ms, the
@@ -31,7 +39,6 @@ const connectTimeout = 5 * time.Second
 // call.
 func Dial(addr string, options ...DialOption) (*Client, error) {
 	grpcOptions := []grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		// Without this option, each connection first waits for a DNS TXT lookup.
 		grpc.WithDisableServiceConfig(),
 		grpc.WithDefaultCallOptions(
@@ -39,6 +46,7 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: grpcbackoff.DefaultConfig, MinConnectTimeout: connectTimeout}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
 	}
+	var plaintext credentials.TransportCredentials = loopbackOwnerCredentials{insecure.NewCredentials()}
 	var onWait func(error)
 	var defaultAddr string
 	for _, option := range options {
@@ -50,7 +58,12 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 		if option.onWait != nil {
 			onWait = option.onWait
 		}
+		if option.isInsecure {
+			plaintext = insecure.NewCredentials()
+		}
 	}
+	// Put these credentials first, so that those of any option override them.
+	grpcOptions = slices.Insert(grpcOptions, 0, grpc.WithTransportCredentials(plaintext))
 
 	leader, err := newLeaderConn(cmp.Or(addr, defaultAddr), grpcOptions)
 	if err != nil {
@@ -68,8 +81,32 @@ type DialOption struct {
 	grpcOptions []grpc.DialOption
 	onWait      func(error)
 	defaultAddr string // used if the address given to Dial is empty
-	err         error  // returned by Dial
+	isInsecure  bool
+	err         error // returned by Dial
 }
+
+// WithInsecure lets a client without TLS use a coordinator that another Unix user runs on this machine, like the flag
+// --insecure. That user can read everything that the client sends. The option has no effect on a client with TLS.
+func WithInsecure() DialOption { return DialOption{isInsecure: true} }
+
+// loopbackOwnerCredentials check who owns a server before the client sends anything, because any user of a shared
+// machine can listen on a free loopback port.
+type loopbackOwnerCredentials struct {
+	credentials.TransportCredentials
+}
+
+func (c loopbackOwnerCredentials) ClientHandshake(
+	ctx context.Context, authority string, conn net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	if err := sameuser.CheckLoopbackServer(ctx, conn); errors.Is(err, sameuser.ErrOtherUser) {
+		return nil, nil, fmt.Errorf("%w; if you trust that user, pass --insecure (api.WithInsecure in Go, insecure=True in Python)", err)
+	} else if err != nil {
+		return nil, nil, err
+	}
+	return c.TransportCredentials.ClientHandshake(ctx, authority, conn)
+}
+
+func (c loopbackOwnerCredentials) Clone() credentials.TransportCredentials { return c }
 
 // WithGRPC passes options to gRPC, such as an interceptor or a dialer.
 func WithGRPC(options ...grpc.DialOption) DialOption { return DialOption{grpcOptions: options} }

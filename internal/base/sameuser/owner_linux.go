@@ -57,7 +57,7 @@ func socketUserID(local, peer *net.TCPAddr) (int, error) {
 	case s.State == unix.BPF_TCP_SYN_RECV, s.State == unix.BPF_TCP_ESTABLISHED:
 		return 0, errNotAccepted
 	}
-	return 0, errors.New("the connection is closed")
+	return 0, errClosed
 }
 
 func newSockDiagRequest(local, peer *net.TCPAddr) sockDiagRequest {

@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/millrace/millrace/internal/base/sleep"
@@ -20,13 +21,37 @@ import (
 // user is unknown.
 var ErrOtherUser = errors.New("belongs to another user or machine")
 
-var errNotAccepted = errors.New("no process has accepted the connection")
+var (
+	errNotAccepted = errors.New("no process has accepted the connection")
+	errClosed      = errors.New("the connection is closed")
+)
 
 // The shortest and longest pause while waiting for a server to accept a connection.
 const minAcceptPollInterval, maxAcceptPollInterval = 50 * time.Microsecond, 50 * time.Millisecond
 
 // Check returns an error unless the peer of an accepted connection belongs to this user. It never waits.
-func Check(c net.Conn) error {
+func Check(c net.Conn) error { return checkPeer(c, os.Geteuid()) }
+
+// CheckServer is like Check, for a dialed connection. It waits until the server has accepted the connection,
+// because the server's socket has no owner before that.
+func CheckServer(ctx context.Context, c net.Conn) error { return checkServer(ctx, c, os.Geteuid()) }
+
+// CheckLoopbackServer is the more lenient check for clients. It rejects only a server on a loopback address that the
+// kernel shows to belong to neither this user nor root. Root passes because it can read this user's data anyway, and
+// because it owns the ports that Docker publishes. A server also passes if the kernel has no answer, as for a port that
+// a firewall rule forwards to a container.
+func CheckLoopbackServer(ctx context.Context, c net.Conn) error {
+	if peer, isTCP := c.RemoteAddr().(*net.TCPAddr); !isTCP || !peer.IP.IsLoopback() {
+		return nil
+	}
+	err := checkServer(ctx, c, os.Geteuid(), 0)
+	if errors.Is(err, ErrOtherUser) || errors.Is(err, errNotAccepted) || errors.Is(err, errClosed) {
+		return err
+	}
+	return nil
+}
+
+func checkPeer(c net.Conn, allowedUsers ...int) error {
 	local, _ := c.LocalAddr().(*net.TCPAddr)
 	peer, isTCP := c.RemoteAddr().(*net.TCPAddr)
 	isOnThisMachine := isTCP && (peer.IP.IsLoopback() || peer.IP.Equal(local.IP))
@@ -38,17 +63,15 @@ func Check(c net.Conn) error {
 	switch user, err := socketUserID(peer, local); {
 	case err != nil:
 		return fmt.Errorf("the user of %s is unknown: %w", peer, err)
-	case user != os.Geteuid():
+	case !slices.Contains(allowedUsers, user):
 		return fmt.Errorf("%s %w (user ID %d)", peer, ErrOtherUser, user)
 	}
 	return nil
 }
 
-// CheckServer is like Check, for a dialed connection. It waits until the server has accepted the connection,
-// because the server's socket has no owner before that.
-func CheckServer(ctx context.Context, c net.Conn) (err error) {
+func checkServer(ctx context.Context, c net.Conn, allowedUsers ...int) (err error) {
 	_ = sleep.Until(ctx, minAcceptPollInterval, maxAcceptPollInterval, func() bool {
-		err = Check(c)
+		err = checkPeer(c, allowedUsers...)
 		return !errors.Is(err, errNotAccepted)
 	})
 	return err

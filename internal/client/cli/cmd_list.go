@@ -116,7 +116,7 @@ func (l *jobLocator) warnIfClusterDown(err error, items string) {
 // userHasCluster reports whether the user has a cluster, although a call has failed with err. The signs are an address
 // from a setting, a login or `millrace up`, an answer from a standby, and a job that this machine has submitted.
 func (l *jobLocator) userHasCluster(err error) bool {
-	triedDefaultAddr := l.clusterConn != nil && l.clusterConn.sameUserCheck != nil
+	triedDefaultAddr := l.clusterConn != nil && l.clusterConn.isDefaultAddr
 	return !triedDefaultAddr || l.sawClusterSubmission || api.CodeOf(err) == api.NotLeader
 }
 
@@ -127,7 +127,7 @@ func (l *jobLocator) isClusterDown(err error) bool {
 		text := err.Error() // inspect the text, because gRPC doesn't keep the original error
 		return !strings.Contains(text, "tls: ") && !strings.Contains(text, "certificate")
 	}
-	isAnotherUsers := l.clusterConn != nil && l.clusterConn.reachedOtherUsersServer()
+	isAnotherUsers := l.clusterConn != nil && l.clusterConn.isDefaultAddr && isOtherUsersServer(err)
 	return errors.Is(err, errOwnClusterCrashed) || isAnotherUsers || api.CodeOf(err) == api.NotLeader
 }
 

@@ -50,18 +50,16 @@ front of it.`,
 
 	listen := defaultWebAddr
 	var secretFile string
-	var insecure bool
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.AddString(&listen, "page", "host:port", "", "the address for the page; port 0 picks a free port")
 	f.AddString(&secretFile, "share", "file", "", "serve a read-only page for a team; its link contains the secret from this file, which is created if it is missing")
-	f.AddBool(&insecure, "insecure", "let --share listen beyond loopback, where its secret crosses the network without TLS")
 
 	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, args []string) error {
 		// Without --share, the link grants the user's own permissions, so the page must stay on loopback.
 		switch isLocal := identity.IsLoopbackAddress(listen); {
 		case secretFile != "" && len(args) > 0:
 			return usageErrorf("--share shows all jobs of a cluster, and not only %s: leave out the ID, and add jobs/ID to the link", args[0])
-		case secretFile != "" && !isLocal && !insecure:
+		case secretFile != "" && !isLocal && !locator.clientOptions.insecure:
 			return usageErrorf("--page %s: the page speaks plain HTTP, so the network could read its secret: "+
 				"use a loopback address such as %s behind a proxy with TLS, or add --insecure", listen, defaultWebAddr)
 		case secretFile != "":

@@ -77,7 +77,7 @@ func formatSettingsTable(t *testing.T) string {
 // that row instead of adding a row.
 func addSettingRow(rows []settingRow, cmd *cobra.Command, flag *pflag.Flag, everywhere bool) []settingRow {
 	commandLabel := strings.TrimPrefix(cmd.CommandPath(), cmd.Root().Name()+" ")
-	keys := flag.Name == "pki" || strings.HasPrefix(flag.Name, "tls-")
+	keys := flag.Name == "pki" || flag.Name == "insecure" || strings.HasPrefix(flag.Name, "tls-")
 	switch {
 	case everywhere:
 		commandLabel = "all"

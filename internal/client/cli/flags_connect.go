@@ -9,12 +9,10 @@ import (
 	"net"
 	"strconv"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -29,7 +27,7 @@ import (
 //
 //  1. the flags and settings --server, --pki and --tls-*
 //  2. a cluster that the user runs with `millrace up`, or the login that `millrace login` saved (applySavedLogin)
-//  3. the default address on this machine, without TLS, but only if the server there belongs to the same user
+//  3. the default address on this machine, without TLS
 //
 // gRPC connects lazily, so most connection problems appear at the first request, where wrapRPCError explains them.
 
@@ -38,11 +36,12 @@ type clientOptions struct {
 	server            string
 	pkiDir            string
 	tls               identity.Files
+	insecure          bool
 	startedByThisUser bool // set by connect; true if this user started the cluster with `millrace up`
 }
 
 // clientFlagNames are the flags of every command that talks to a coordinator.
-var clientFlagNames = []string{"server", "pki", "tls-cert", "tls-key", "tls-ca"}
+var clientFlagNames = []string{"server", "pki", "tls-cert", "tls-key", "tls-ca", "insecure"}
 
 func addClientFlags(cmd *cobra.Command) *clientOptions {
 	o := &clientOptions{}
@@ -51,17 +50,19 @@ func addClientFlags(cmd *cobra.Command) *clientOptions {
 	addServerFlag(f, o)
 	addPKIFlag(f, &o.pkiDir)
 	addTLSFlags(f, &o.tls)
+	f.AddBool(&o.insecure, "insecure", "without TLS, accept a coordinator that another user runs on this machine, and let web --share listen beyond loopback")
 	addSecurityFlagCompletions(cmd)
 	return o
 }
 
-// clientOptionsFromFlags returns the current values of cmd's --server, --pki and --tls-* flags.
+// clientOptionsFromFlags returns the current values of cmd's clientFlagNames.
 func clientOptionsFromFlags(cmd *cobra.Command) *clientOptions {
 	flag := func(name string) string { return cmd.Flag(name).Value.String() }
 	return &clientOptions{
-		server: flag("server"),
-		pkiDir: flag("pki"),
-		tls:    identity.Files{Cert: flag("tls-cert"), Key: flag("tls-key"), CA: flag("tls-ca")},
+		server:   flag("server"),
+		pkiDir:   flag("pki"),
+		tls:      identity.Files{Cert: flag("tls-cert"), Key: flag("tls-key"), CA: flag("tls-ca")},
+		insecure: flag("insecure") == "true",
 	}
 }
 
@@ -75,33 +76,17 @@ type connection struct {
 	*api.Client
 	server        string
 	tls           identity.Files
-	dialOptions   []api.DialOption     // the options for opening further connections to these coordinators
-	sameUserCheck *sameUserCredentials // checks that the server belongs to this user; nil if that is not required
+	dialOptions   []api.DialOption // the options for opening further connections to these coordinators
+	isDefaultAddr bool             // neither a setting nor a login names a server or keys
 
 	jobJournal      *journal.Journal // this machine's journal of the job that the command names, or nil
 	journalStoreURL string           // the value of --store, if the journal came from there
 }
 
-// sameUserCredentials wraps the credentials that reject a server of another user, and remembers whether they did. The
-// caller can't tell from the error, because gRPC keeps only the error's text.
-type sameUserCredentials struct {
-	credentials.TransportCredentials
-	isOtherUsersServer atomic.Bool
-}
-
-func (c *sameUserCredentials) ClientHandshake(
-	ctx context.Context, authority string, conn net.Conn,
-) (net.Conn, credentials.AuthInfo, error) {
-	conn, info, err := c.TransportCredentials.ClientHandshake(ctx, authority, conn)
-	c.isOtherUsersServer.Store(errors.Is(err, sameuser.ErrOtherUser))
-	return conn, info, err
-}
-
-func (c *sameUserCredentials) Clone() credentials.TransportCredentials { return c }
-
-// reachedOtherUsersServer reports whether the latest handshake failed because another user runs the server.
-func (conn *connection) reachedOtherUsersServer() bool {
-	return conn.sameUserCheck != nil && conn.sameUserCheck.isOtherUsersServer.Load()
+// isOtherUsersServer reports whether a call has failed because the client and the server belong to different users,
+// whichever of them has noticed it. It inspects the text, because gRPC doesn't keep the original error.
+func isOtherUsersServer(err error) bool {
+	return err != nil && strings.Contains(err.Error(), sameuser.ErrOtherUser.Error())
 }
 
 // isOtherUsersJob reports whether the job belongs to another user. The current user is the name in conn's
@@ -132,11 +117,8 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	}
 
 	options := []api.DialOption{api.OnWait(func(cause error) { a.warnCoordinatorUnreachable(server, cause) })}
-	var sameUserCheck *sameUserCredentials
-	// Any user can listen on the default address, so check that the server belongs to the current user.
-	if o.server == "" && !o.tls.IsSet() {
-		sameUserCheck = &sameUserCredentials{TransportCredentials: identity.SameUserCredentials()}
-		options = append(options, api.WithGRPC(grpc.WithTransportCredentials(sameUserCheck)))
+	if o.insecure {
+		options = append(options, api.WithInsecure())
 	}
 	client, err := dialCoordinators(server, o.tls, options...)
 	if err != nil {
@@ -146,7 +128,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	if !o.tls.IsSelfIssued() && (hasCertificate || o.startedByThisUser) {
 		a.warnIfCertExpiresSoon(o.tls.Cert)
 	}
-	return &connection{Client: client, server: server, tls: o.tls, dialOptions: options, sameUserCheck: sameUserCheck}, nil
+	return &connection{Client: client, server: server, tls: o.tls, dialOptions: options, isDefaultAddr: o.server == "" && !o.tls.IsSet()}, nil
 }
 
 // warnCoordinatorUnreachable tells the user that the command is waiting for the coordinator. It writes to the log,
@@ -249,9 +231,8 @@ func (conn *connection) wrapRPCError(ctx context.Context, err error) error {
 		return failureError(fmt.Errorf("the job's process has ended: millrace get %s shows its last saved progress", conn.jobJournal.GetJob().GetId()))
 	case strings.Contains(text, "unknown service millrace."):
 		return failureError(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
-	case conn.reachedOtherUsersServer() && api.CodeOf(err) == api.Unavailable:
-		return failureError(fmt.Errorf(
-			"%s\nStart your own cluster with millrace up, use millrace login, or name this server with --server if you trust it",
+	case isOtherUsersServer(err) && api.CodeOf(err) == api.Unavailable:
+		return failureError(fmt.Errorf("%s\nOtherwise, start your own cluster with millrace up, use millrace login, or set another --server",
 			transportErrorMessage(err)))
 	case strings.Contains(text, "certificate signed by unknown authority"):
 		return failureError(fmt.Errorf("another authority has signed the certificate of the server at %s: check --tls-ca, --pki or your login, and the address (%s)",
@@ -295,8 +276,8 @@ func (a *app) withConnection(ctx context.Context, o *clientOptions, do func(*con
 	return do(conn)
 }
 
-// asClusterCommand turns cmd into a command that talks to a coordinator, and returns cmd. It adds the flags --server,
-// --pki and --tls-*. When cmd runs, it connects and then calls the given function.
+// asClusterCommand turns cmd into a command that talks to a coordinator, and returns cmd. It adds the
+// clientFlagNames. When cmd runs, it connects and then calls the given function.
 func (a *app) asClusterCommand(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
 	o := addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

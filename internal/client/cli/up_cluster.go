@@ -84,7 +84,7 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 
 func formatClusterUpMessage(o *upOptions, folder clusterFolder, addrs clusterAddresses) string {
 	text := fmt.Sprintf("The cluster is up at %s, and you are logged in as %s.\n", addrs.Advertised, o.ownerName())
-	if *o.client != (clientOptions{}) {
+	if *o.client != (clientOptions{insecure: o.client.insecure}) {
 		text += "Your settings name a server or keys, which override this login: see millrace config submit.\n"
 	} else if !lastLoginTime().IsZero() {
 		text += "Your earlier login is kept. It applies with --server, and when you have stopped this command.\n"

@@ -104,7 +104,7 @@ func (m sharedMachine) hostSendsPickle() {
 func (m sharedMachine) otherHasDefaultPorts() {
 	m.spawnAndAwaitLine(m.attackerCommand("exec millrace coordinator --insecure --store loot"))
 	const submit = "echo private >p.txt; millrace submit --upload --env KEY=top-secret --command cat p.txt"
-	m.wantFailure(m.runCommand(m.ownerCommand(submit)), "127.0.0.1:7400 belongs to another user", "--server")
+	m.wantFailure(m.runCommand(m.ownerCommand(submit)), "127.0.0.1:7400 belongs to another user", "--insecure")
 	m.wantSuccess(m.runCommand(m.ownerCommand("millrace admin coordinators | grep -c 'another user'")), "1\n")
 	m.wantAttachRefused(m.spawnAndAwaitLine(m.ownerCommand("exec millrace worker")))
 
@@ -112,14 +112,15 @@ func (m sharedMachine) otherHasDefaultPorts() {
 	m.wantFailure(m.runCommand(m.ownerCommand(submit)), "your cluster script is down")
 	m.wantSuccess(m.runCommand(m.attackerCommand("! grep -rl top-secret loot")), "")
 
-	m.wantSuccess(m.runCommand(m.ownerCommand("millrace list --server 127.0.0.1 >/dev/null")), "")
+	m.wantFailure(m.runCommand(m.ownerCommand("millrace workers --server 127.0.0.1")), "belongs to another user")
+	m.wantSuccess(m.runCommand(m.ownerCommand("millrace list --server 127.0.0.1 --insecure >/dev/null")), "")
 	m.waitForLog(m.spawnAndAwaitLine(m.ownerCommand("exec millrace worker --insecure --join 127.0.0.1:7401")), "attached")
 }
 
 func (m sharedMachine) otherCallsCoordinator() {
 	coordinator := m.spawnAndAwaitLine(m.ownerCommand("exec millrace coordinator"))
 	m.wantSuccess(m.runCommand(m.ownerCommand("millrace list >/dev/null")), "")
-	m.wantFailure(m.runCommand(m.attackerCommand("millrace list --server 127.0.0.1")), "serves only its own user", "--insecure")
+	m.wantFailure(m.runCommand(m.attackerCommand("millrace list --server 127.0.0.1 --insecure")), "serves only its own user", "--insecure")
 	if !m.Failed() {
 		m.spawnAndAwaitLine(m.attackerCommand("exec millrace worker --insecure"))
 		m.waitForLog(coordinator, "gossip refused", "another user")

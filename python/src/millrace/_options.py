@@ -130,6 +130,7 @@ class Options(TypedDict, total=False):
     tls_cert: str | os.PathLike[str]
     tls_key: str | os.PathLike[str]
     tls_ca: str | os.PathLike[str]
+    insecure: bool
 
 
 class StepOptions(Options, total=False):

@@ -475,7 +475,7 @@ const (
 	Shell_SHELL_UNSPECIFIED Shell = 0
 	// `/bin/sh`.
 	Shell_SHELL_SH Shell = 1
-	// The worker's `bash`, with `pipefail`: a pipeline fails if any of its programs fails.
+	// The worker's `bash`. A pipeline whose status the script tests has the status that `pipefail` gives.
 	Shell_SHELL_BASH Shell = 2
 )
 
@@ -659,8 +659,8 @@ type JobSpec struct {
 	// The size of batches and the delay between them. By default, the size adapts to the measured processing
 	// speed.
 	Batch *Batching `protobuf:"bytes,5,opt,name=batch,proto3" json:"batch,omitempty"`
-	// How long to wait after submission before processing starts. A stream instead holds back each record
-	// until it is this old.
+	// How long to wait after submission before the job is planned, and reads its input as it is then. A
+	// stream instead holds back each record until it is this old.
 	StartAfter *durationpb.Duration `protobuf:"bytes,6,opt,name=start_after,json=startAfter,proto3" json:"start_after,omitempty"`
 	// How many times a failed batch or function call is retried. The default is 3. However, unless you
 	// set this field, a program that fails on a single file, line or value gets only one extra attempt,
@@ -1088,7 +1088,8 @@ type Source struct {
 	// the command line accepts this field, and submits its standard input as a file or as `records`.
 	Stdin bool `protobuf:"varint,2,opt,name=stdin,proto3" json:"stdin,omitempty"`
 	// Lines of input that are included in the job itself, up to 1 MiB in total. By default, they are read
-	// as JSON if all of them are JSON objects, and otherwise as lines.
+	// as JSON if all of them are JSON objects, and otherwise as lines. A source that is set, but has
+	// neither input nor a folder, is an empty list of records.
 	Records []string `protobuf:"bytes,3,rep,name=records,proto3" json:"records,omitempty"`
 	// A range of integers, each of which becomes one line of input.
 	Range *IntegerRange `protobuf:"bytes,4,opt,name=range,proto3" json:"range,omitempty"`
@@ -1103,7 +1104,7 @@ type Source struct {
 	// Allow CSV files to have different columns, and match the columns by name. In other formats, columns
 	// are always matched by name.
 	UnionByName bool `protobuf:"varint,9,opt,name=union_by_name,json=unionByName,proto3" json:"union_by_name,omitempty"`
-	// The text encoding, such as utf-16 or latin-1. Default: utf-8.
+	// The text encoding, such as utf-16 or latin-1. Default: by byte order mark, or utf-8.
 	Encoding string `protobuf:"bytes,10,opt,name=encoding,proto3" json:"encoding,omitempty"`
 	// Read folder names such as country=AT as columns. This is enabled by default, unless the files
 	// already contain a column of that name.

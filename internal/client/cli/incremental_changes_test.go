@@ -130,7 +130,7 @@ func TestIncremental_FilesOpenedByCodeNeedParam(t *testing.T) {
 
 // A file that can't be parsed must not pass for a changed one, whose remedies wouldn't help.
 func TestIncremental_GrownFileWithNULNamesEncoding(t *testing.T) {
-	needSQL(t)
+	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"in/a.log": "a\x00b\n"})
 	const run = "run --incremental --key k 'SELECT length(line) AS n FROM input' in"
 	w.want(w.runLine(run+" --encoding utf-8"), 0, "n\n3\n")

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/doubling"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -85,10 +87,8 @@ func (l *folderLayout) decideCommit(ctx context.Context, folder claimFolder, pla
 
 		// Scale the pause by the attempt's duration, because the other commit needs about as long.
 		unit := min(max(time.Since(startedAt), 5*time.Millisecond), maxClaimPause)
-		select {
-		case <-time.After(mathrand.N(min(unit<<min(attempt, 16), maxClaimPause))):
-		case <-ctx.Done():
-			return nil, ctx.Err()
+		if err := sleep.For(ctx, mathrand.N(doubling.Delay(unit, maxClaimPause, attempt))); err != nil {
+			return nil, err
 		}
 	}
 	return nil, processor.Fatal("other jobs keep committing to %s, or another user's killed job has left its %s… folder there: "+

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -89,9 +90,7 @@ func endHandover(ctx context.Context, c FinishedCommit, wantsCommit bool, receip
 			// If this job can't remove the receipt, then neither could a live job, so the receipt shows nothing.
 			return removeReceipt() == nil && wantsCommit
 		}
-		select {
-		case <-time.After(handoverPollInterval):
-		case <-ctx.Done():
+		if sleep.For(ctx, handoverPollInterval) != nil {
 			wantsCommit = false
 		}
 	}

@@ -1787,7 +1787,8 @@ type Fragment struct {
 	Name string `protobuf:"bytes,10,opt,name=name,proto3" json:"name,omitempty"`
 	// The file's index in Plan.headers, from 1; 0 if the file has the plan's columns.
 	Header uint32 `protobuf:"varint,11,opt,name=header,proto3" json:"header,omitempty"`
-	// The positions of this text file are record numbers, although its unit is bytes.
+	// The positions of this text file are record numbers, although its unit is bytes. The reader also decodes
+	// such a file if it begins with the byte order mark of UTF-16 or UTF-32.
 	Numbered bool `protobuf:"varint,12,opt,name=numbered,proto3" json:"numbered,omitempty"`
 	// Set if the fragment is messages of a topic. It then has no path, and each offset is a position.
 	Partition *Partition `protobuf:"bytes,150,opt,name=partition,proto3" json:"partition,omitempty"`
@@ -2696,7 +2697,7 @@ type StagePlan struct {
 	// it, outputs can be concatenated.
 	Combine *Step `protobuf:"bytes,5,opt,name=combine,proto3" json:"combine,omitempty"`
 	// Processors that a worker needs: "sql", "command:PROGRAM" (a Python function's
-	// interpreter too), "function:NAME@HASH", "driver:NAME", and the plan's version, such as "plan:1".
+	// interpreter too), "function:NAME@HASH", "driver:NAME", and the plan's version, such as "plan:10".
 	Requires []string `protobuf:"bytes,6,rep,name=requires,proto3" json:"requires,omitempty"`
 	// The kind of the stage's outputs.
 	Output OutputKind `protobuf:"varint,7,opt,name=output,proto3,enum=millrace.work.v1.OutputKind" json:"output,omitempty"`

@@ -17,6 +17,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/activeclock"
+	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/contract/redact"
@@ -374,12 +375,10 @@ func (b *perItemBatch) runWithRetries(ctx context.Context, item inputItem, track
 		if postponed := calls.TryPostponeRetry(retries+1, b.stepHasSucceeded.Load(), position, invocation.Failure); postponed {
 			return tracker.MarkFailed(reason, processor.ErrBatchEndedEarly)
 		}
-		select {
-		case <-time.After(calls.StartRetryBackoff(retries+1, b.stepHasSucceeded.Load())):
-			a.AttemptNumber++ // the next invocation sees this number in MILLRACE_ATTEMPT
-		case <-ctx.Done():
-			return context.Cause(ctx)
+		if err := sleep.For(ctx, calls.StartRetryBackoff(retries+1, b.stepHasSucceeded.Load())); err != nil {
+			return err
 		}
+		a.AttemptNumber++ // the next invocation sees this number in MILLRACE_ATTEMPT
 	}
 }
 

@@ -337,21 +337,21 @@ func (w *testEnv) writeManyFiles() {
 	}
 }
 
-// Two jobs are planned, but have not started. One's list of files and the other's records are objects of their own.
+// Two jobs are planned, but have not finished. One's list of files and the other's records are objects of their own.
 func TestRecord_LargeJobs(t *testing.T) {
 	c := newRecordingEnv(t, "large-jobs").newRecordedCluster("--lease", "3s")
 	c.startReleaseWorker("old")
 	c.writeManyFiles()
-	files := c.submitToKeep("files", "--start-after", "20s", "--sql", "SELECT count(*) AS files, sum(n) AS total FROM input", "many")
-	c.write("job.yaml", fmt.Sprintf("{source: {records: [%s]}, stages: [{command: wc -c}]}", strings.Repeat("x", 530_000)))
-	records := c.submitToKeep("records", "--start-after", "20s", "job.yaml")
+	files := c.submitToKeep("files", "--batch", "500files", "--delay", "1h", "--sql", "SELECT count(*) AS files, sum(n) AS total FROM input", "many")
+	const job = `{source: {records: [%s]}, stages: [{command: 'test "$RELEASE" != old || exec sleep 600; wc -c', command_options: {shell: sh}}]}`
+	c.write("job.yaml", fmt.Sprintf(job, strings.Repeat("x", 530_000)))
+	records := c.submitToKeep("records", "job.yaml")
+	c.awaitBatchesDone(files, 1)
+	c.eventually("the second job is planned", func() bool { return c.job(records).GetState() == pb.JobState_JOB_STATE_RUNNING })
 
-	for _, id := range []string{files, records} {
-		c.eventually("job "+id+" is planned", func() bool { return c.job(id).GetState() != pb.JobState_JOB_STATE_PLANNING })
-	}
-	if c.job(files).GetStats().GetBatchesDone() > 0 {
-		t.Fatal("the first job has started")
-	}
+	// Lift the delay when no worker can take the other batches.
+	c.runOK("workers", "cordon", "old")
+	c.runOK("update", files, "--delay", "1ms")
 	c.crash()
 	c.remove("many", "job.yaml")
 }

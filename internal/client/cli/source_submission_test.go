@@ -97,6 +97,28 @@ func TestRecords_EmptyListIsInputWithoutRows(t *testing.T) {
 	c.want(c.runLine("run --format csv 'FROM input'"), 2, "", "no input")
 }
 
+func TestRecords_EmptySourceDoesNotOverwriteOutput(t *testing.T) {
+	skipWithoutSQL(t)
+	c := newWorkspace(t, fileContents{"out/old.csv": "n\n7\n", "t.csv": "k\n1\n"}).startCluster()
+	c.startWorker("w")
+	write := func(spec *pb.JobSpec, mode pb.IfExists) commandResult {
+		spec.Sink = &pb.Sink{Format: pb.Format_FORMAT_CSV, Files: &pb.FileSink{Folder: c.dir + "/out", IfExists: mode}}
+		return c.runThroughAPI(spec)
+	}
+	const overwrite, listOutput = pb.IfExists_IF_EXISTS_OVERWRITE, "run -q 'FROM input ORDER BY n' out"
+
+	program := &pb.JobSpec{Source: &pb.Source{}, Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}}}
+	c.want(write(program, overwrite), 1, "", "no files or records")
+	c.want(write(queryJob(&pb.Source{Files: []string{}}, "FROM input"), overwrite), 1, "", "no files or records")
+	c.mustStdout(write(queryJob(&pb.Source{}, countRowsQuery), pb.IfExists_IF_EXISTS_APPEND))
+	c.want(c.runLine(listOutput), 0, "n\n0\n7\n")
+
+	c.mustStdout(write(queryJob(&pb.Source{}, "SELECT k AS n FROM '"+c.dir+"/t.csv'"), overwrite))
+	c.want(c.runLine(listOutput), 0, "n\n1\n")
+	c.mustStdout(write(queryJob(&pb.Source{Range: &pb.IntegerRange{}}, countRowsQuery), overwrite))
+	c.want(c.runLine(listOutput), 0, "n\n0\n")
+}
+
 func TestStartAfter_ReadsInputAsItIsAtStart(t *testing.T) {
 	skipWithoutSQL(t)
 	c := newWorkspace(t, fileContents{"data/a.txt": "1\n", "data/grows.log": "1\n"}).startCluster()

@@ -48,6 +48,14 @@ func (p *planner) resolveSourceAndTables(ctx context.Context) (err error) {
 		}
 	}
 
+	// Empty records look the same as an empty list of files, which may come from a search that has found nothing.
+	mode := jobspec.SinkIfExists(p.spec.GetSink())
+	overwrites := mode == pb.IfExists_IF_EXISTS_OVERWRITE || mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
+	if overwrites && p.catalog.HasInput && !jobspec.HasInput(p.spec) {
+		return processor.Fatal("the source has no files or records, so the job would overwrite its output with the result of no input: " +
+			"name the input, or set source.range to an empty range if you intend this")
+	}
+
 	p.declaredTables = all[:len(p.spec.GetTables())]
 	if !p.catalog.HasInput {
 		if len(all) > 1 {

@@ -98,6 +98,9 @@ type StateReader func(into proto.Message) error
 type IncrementalRequest struct {
 	// ReadLastPosition reads the Listing.NextPosition of the last run that has committed one.
 	ReadLastPosition StateReader
+	// AmendLastPosition replaces that position at once, so that a source can remember why it is about to refuse the job.
+	// There must be such a position. In a dry run, nothing changes.
+	AmendLastPosition func(proto.Message) error
 	// ReadPlannedSelection is nil in a job's first plan. Otherwise it reads that plan's Listing.Selection, and List
 	// must return the same input again, even if the source has grown.
 	ReadPlannedSelection StateReader

@@ -98,6 +98,12 @@ func (p *planner) incrementalListRequest(ctx context.Context, in *input) connect
 			CheckSettingUnchanged: func(what string, value proto.Message) error { return p.pinDefinitionEntry(what, hashProto(value)) },
 		},
 	}
+	r.Increment.AmendLastPosition = func(position proto.Message) error {
+		if p.isPlanOnly || p.deps.IsDryRun {
+			return nil
+		}
+		return p.bookmark.AmendBasePart(ctx, part, position)
+	}
 	r.Increment.FileSettings.RunNumber = p.bookmark.GetMarker().GetNumber()
 	r.Increment.FileSettings.JobDefinitionHashes = p.incremental.definitionHashes
 	r.Increment.FileSettings.WhyRunsNotReplaceable = func(runs map[uint64]bool) (string, error) { return p.whyCannotReplaceRuns(ctx, runs) }

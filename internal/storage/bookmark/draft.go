@@ -168,6 +168,17 @@ func (d *Draft) ReplacePart(part string, m proto.Message) {
 	d.unsavedEdits = append(d.unsavedEdits, partEdit{part, m, true})
 }
 
+// AmendBasePart replaces a part of BaseCommit in the store, whether or not the draft is ever committed. The draft can't
+// read that part afterwards. See AmendCommit.
+func (d *Draft) AmendBasePart(ctx context.Context, part string, m proto.Message) error {
+	o, err := d.putMessage(ctx, m)
+	if err != nil {
+		return err
+	}
+	base := &workpb.BookmarkDraft{Marker: d.BaseCommit.GetMarker(), Definition: d.BaseCommit.GetDefinition()}
+	return AmendCommit(ctx, d.store, base, &workpb.BookmarkChange{Part: part, Objects: []*workpb.BookmarkObject{o}})
+}
+
 // HasUnsavedEdits reports whether AppendToPart or ReplacePart was called since Save.
 func (d *Draft) HasUnsavedEdits() bool { return len(d.unsavedEdits) > 0 }
 

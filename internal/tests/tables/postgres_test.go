@@ -237,13 +237,20 @@ func (f postgresFixture) testIncrementalCursor() {
 	f.runPsql("DELETE FROM t WHERE id > 2")
 	run(note.NothingNew, rows...) // the sequence shows that the rows were only deleted
 	f.runPsql("SELECT setval('t_id_seq', 2); INSERT INTO t (n) VALUES (7)")
-	for range 2 {
-		f.expectFailure("--if-changed keep", append([]string{"run", "--incremental"}, rows...)...)
+	for _, job := range [][]string{rows, totals} {
+		f.expectFailure("--if-changed keep", append([]string{"run", "--incremental"}, job...)...)
 	}
+	f.runPsql("INSERT INTO t (n) VALUES (8), (9), (10)") // the IDs pass the saved ones
+	for _, job := range [][]string{rows, totals} {
+		f.expectFailure("--if-changed keep", append([]string{"run", "--incremental"}, job...)...)
+	}
+	run(nil, append(totals, "--overwrite")...)
+	run(note.NothingNew, totals...)
+	f.expectSameRowsAsPsql("SELECT sum(n) FROM t", "run", "FROM input", "totals")
 	run(nil, append(rows, "--if-changed", "keep")...)
-	f.runPsql("INSERT INTO t (n) VALUES (8)")
+	f.runPsql("INSERT INTO t (n) VALUES (11)")
 	run(nil, rows...)
-	f.expectColumnValues("4,8", "run", "FROM input WHERE n > 5", "rows")
+	f.expectColumnValues("4,8 5,9 6,10 7,11", "run", "FROM input WHERE n > 5 ORDER BY n", "rows")
 	f.runPsql("DELETE FROM t; SELECT setval('t_id_seq', 1)")
 	f.expectFailure("--if-changed keep", append([]string{"run", "--incremental"}, rows...)...)
 

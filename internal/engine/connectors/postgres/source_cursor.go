@@ -18,6 +18,10 @@ import (
 // An incremental job reads the rows whose cursor column lies between Cursor.After, which the previous run reached, and
 // Cursor.Until, the greatest value now. A serial cursor reads each row once. A time cursor also sees updates, but reads
 // all rows from After on, including some that were read before, so its output must upsert by key.
+//
+// A saved position normally has only Until. If a run finds that the column has fallen below it, the run saves the range
+// of that fall instead, from After down to Until. Later runs then fail too, even if new rows have passed After by then,
+// and a run that accepts the fall continues from Until.
 
 // planCursorRange returns the range of cursor values that an incremental job reads, and records the job's progress in
 // the listing. A later plan of the same job gets the range of the first.
@@ -41,6 +45,9 @@ func (in *tableSource) planCursorRange(ctx context.Context, r connector.ListRequ
 	// The previous run's value is meaningful only for the same column of the same table.
 	switch {
 	case previous.GetIdentity() == next.GetIdentity():
+		if previous.GetAfter() != "" && !r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP) {
+			return nil, in.fallenCursorError(previous)
+		}
 		next.After = previous.GetUntil()
 	case previous.GetIdentity() != "" && !r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP):
 		name := fmt.Sprintf("%s with the cursor %s", in.DisplayName(), next.GetColumn())
@@ -86,15 +93,23 @@ func (in *tableSource) adjustCursorRange(ctx context.Context, r connector.ListRe
 		c.After = ""
 	case pg.CursorDecreased:
 		if !r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP) {
-			return false, processor.Fatal("earlier runs have read %s up to %s = %s, but it now has only smaller values, so new rows "+
-				"would be missed: if the database was restored from a backup, choose another output, or rebuild this one with --overwrite; "+
-				"if rows were only deleted, add --if-changed keep once", in.DisplayName(), c.GetColumn(), c.GetAfter())
+			c.Writers = nil
+			if err := r.Increment.AmendLastPosition(c); err != nil {
+				return false, err
+			}
+			return false, in.fallenCursorError(c)
 		}
 		c.After = c.GetUntil() // continue from the greatest value that is left
 	case pg.CursorUnchanged:
 		c.Until = c.GetAfter()
 	}
 	return trend == pg.CursorAdvanced || !c.GetSerial(), err
+}
+
+func (in *tableSource) fallenCursorError(fall *workpb.Cursor) error {
+	return processor.Fatal("earlier runs have read %s up to %s = %s, but it has since had only smaller values, so new rows "+
+		"could be missed: if the database was restored from a backup, choose another output, or rebuild this one with --overwrite; "+
+		"if rows were only deleted, add --if-changed keep once", in.DisplayName(), fall.GetColumn(), fall.GetAfter())
 }
 
 // checkCursorAddsNoDuplicates fails if reading the table with this cursor would put duplicate rows into the job's

@@ -8,6 +8,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/must"
 )
@@ -46,10 +47,22 @@ func (w *testCoordinator) wantWarnings(id string, kind *note.Kind, want string) 
 	}
 }
 
-// planWithListing plans a job whose input is in /data, and has the given digest on this worker.
+// planWithListing plans a job whose input is in /data, and has the given digest on this worker. An empty digest is for
+// a lease that must not ask for one.
 func (f *fakeWorker) planWithListing(digest string) {
+	f.Helper()
 	f.sendCredit(1)
-	f.reportPlan(planInFolder(&workpb.DataFolder{Path: "/data", ListingDigest: []byte(digest)}))
+	f.reportFolder(&workpb.DataFolder{Path: "/data", IsListed: true, ListingDigest: []byte(digest)})
+}
+
+// reportFolder answers a planning lease, and checks that it asks for a digest exactly if the folder has one.
+func (f *fakeWorker) reportFolder(folder *workpb.DataFolder) {
+	f.Helper()
+	f.receiveUntil(func() bool { return len(f.received.Grants) > 0 })
+	if got := f.received.Grants[0].GetComparesCopies(); got != (len(folder.GetListingDigest()) > 0) {
+		f.Errorf("the lease has compares_copies %v for %v", got, folder)
+	}
+	f.reportPlan(planInFolder(folder))
 }
 
 // wantFailureNaming checks that a job fails, and that its error names the hosts.
@@ -88,8 +101,9 @@ func TestDataRoots_ComparesListingsOfDifferentFolders(t *testing.T) {
 				n1 := w.attachWithFolder("n1", "a")
 				n2 := w.attachWithFolder("n2", c.identity, func(a *workpb.Attach) { a.Host = c.host })
 				id := must.Get(w.client.Submit(w.ctx, newSpec(func(s *pb.JobSpec) { s.WorkerLabels = c.labels }), "")).GetId()
-				n1.planWithListing("same")
+				n1.planWithListing("")
 				if c.digest != "" {
+					n1.planWithListing("same")
 					n1.sendCredit(1) // n1 is free first, but must leave the planning to n2
 					synctest.Wait()
 					n2.planWithListing(c.digest)
@@ -121,12 +135,16 @@ func TestDataRoots_StopsWaitingForListingOfAbsentWorker(t *testing.T) {
 			withCoordinator(t, Config{}, func(w *testCoordinator) {
 				n1, n2 := w.attachWithFolder("n1", "a"), w.attachWithFolder("n2", "b")
 				id := must.Get(w.client.Submit(w.ctx, newSpec(), "")).GetId()
+				n1.planWithListing("")
 				n1.planWithListing("same")
 				n1.sendCredit(1)
 				synctest.Wait()
+				if waits := must.Get(rpc.ExplainJob(w.ctx, w.client, id)).GetWaiting(); !strings.Contains(fmt.Sprint(waits), "the planning to n2") {
+					t.Errorf("the job doesn't say that it waits for n2: %v", waits)
+				}
 
 				leave(w, n2)
-				n1.reportPlan(planInFolder(&workpb.DataFolder{Path: "/data", ListingDigest: []byte("same")}))
+				n1.reportFolder(&workpb.DataFolder{Path: "/data", IsListed: true, ListingDigest: []byte("same")})
 				w.wantRunsOn(id, n1)
 			})
 		})
@@ -143,7 +161,50 @@ func TestDataRoots_RefusesOutputInDifferentFolders(t *testing.T) {
 		last.sendCredit(1)
 		last.reportPlan(planInFolder(&workpb.DataFolder{Path: "/data", MustBeShared: true}))
 		w.wantFailureNaming(id, "n0, n1, n2, n3, n4 and 3 more")
+		w.wantFailureNaming(id, "--label, which sets worker_labels for the whole job")
 	})
+}
+
+func TestDataRoots_ComparesNestedRoots(t *testing.T) {
+	for _, c := range []struct {
+		name, identity  string // the identity of /data/in on the worker whose root is /data
+		digest          string // empty if no digest may be asked for
+		isOutput, fails bool
+	}{
+		{name: "same input", identity: "inner"},
+		{name: "copied input", identity: "other", digest: "same"},
+		{name: "different input", identity: "other", digest: "other", fails: true},
+		{name: "same output", identity: "inner", isOutput: true},
+		{name: "different output", identity: "other", isOutput: true, fails: true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			withCoordinator(t, Config{}, func(w *testCoordinator) {
+				outer := w.attachWithFolder("n1", "outer")
+				inner := w.attachWithFolder("n2", "", func(a *workpb.Attach) {
+					a.DataRoots, a.DataRootIds = []string{"/data/in"}, map[string]string{"/data/in": "inner"}
+				})
+				id := must.Get(w.client.Submit(w.ctx, newSpec(), "")).GetId()
+				plan := func(f *fakeWorker, identity, digest string) {
+					f.sendCredit(1)
+					f.reportFolder(&workpb.DataFolder{
+						Path: "/data/in", IsListed: !c.isOutput, MustBeShared: c.isOutput, Identity: identity, ListingDigest: []byte(digest),
+					})
+				}
+
+				plan(inner, "", "")
+				plan(outer, c.identity, "")
+				if c.digest != "" {
+					plan(inner, "", "same")
+					plan(outer, c.identity, c.digest)
+				}
+				if c.fails {
+					w.wantFailureNaming(id, "n1 and n2")
+				} else {
+					w.wantRunsOn(id, inner)
+				}
+			})
+		})
+	}
 }
 
 func TestDataRoots_JobWarnsOfPassedOverHost(t *testing.T) {

@@ -55,6 +55,10 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 		quota := cmp.Or(stage.job.user.slotQuota, math.MaxInt)
 		msg.FleetSlots = uint32(min(l.availableParallelism(stage), quota))
 	}
+	if batch.kind == model.KindPlan {
+		msg.ComparesCopies = stage.job.listings.comparesCopies
+		msg.NestedDataRoots = l.nestedDataRoots(lease.worker)
+	}
 
 	l.setLeaseInputs(msg, lease)
 	return msg

@@ -55,11 +55,8 @@ func (v fileView) displayName(others ...fileView) string {
 
 // serves reports whether one of the view's data roots contains the folder, or lies inside it.
 func (v fileView) serves(folder string) bool {
-	contains := func(outer, inner string) bool {
-		return strings.HasPrefix(inner+"/", strings.TrimSuffix(outer, "/")+"/")
-	}
 	for root := range v.roots {
-		if contains(root, folder) || contains(folder, root) {
+		if protocol.FolderContains(root, folder) || protocol.FolderContains(folder, root) {
 			return true
 		}
 	}
@@ -70,16 +67,58 @@ func (v fileView) serves(folder string) bool {
 type dataFolder struct {
 	path   string
 	labels map[string]string // a worker needs these labels to use the folder for this job
+	// identitiesByOuterRoot has the folder's identity inside the roots that contain it, as far as planners have reported
+	// it. If the map is nil, the folder is no worker's root, and so it has no identity.
+	identitiesByOuterRoot map[rootOnHost]string
+}
+
+// rootIn returns the root through which a worker with the given roots reaches the folder.
+func (f *dataFolder) rootIn(roots map[string]string) (found rootOnHost) {
+	for path, identity := range roots { // map order doesn't affect the answer
+		reaches := path == f.path || f.identitiesByOuterRoot != nil && protocol.FolderContains(path, f.path)
+		if reaches && len(path) > len(found.path) {
+			found = rootOnHost{path, identity}
+		}
+	}
+	return found
+}
+
+// identityIn returns the folder's identity for a worker with the given roots, or "" if it has none. Until a planner has
+// looked inside an outer root, that root's identity stands in, and isCertain is false.
+func (f *dataFolder) identityIn(roots map[string]string) (identity string, isCertain bool) {
+	root := f.rootIn(roots)
+	if identity, isReported := f.identitiesByOuterRoot[root]; isReported {
+		return identity, true
+	}
+	return root.identity, root.path == f.path
 }
 
 // identityOn returns the identity of the folder on a worker. It returns "" if the identity is unknown, or if the worker
 // can't use the folder for this job.
 func (f *dataFolder) identityOn(worker *workers.Worker) string {
-	identity := worker.DataRoots[f.path]
+	identity, _ := f.identityIn(worker.DataRoots)
 	if identity == "" || !worker.IsAttached || !resources.ContainsLabels(worker.Labels, f.labels) {
 		return ""
 	}
 	return identity
+}
+
+// nestedDataRoots returns the value of Lease.nested_data_roots for a worker.
+func (l *Ledger) nestedDataRoots(planner *workers.Worker) []string {
+	nested := map[string]bool{}
+	for worker := range l.loadsByWorker { // map order doesn't affect the answer
+		for path := range worker.DataRoots { // map order doesn't affect the answer
+			if _, isOwnRoot := planner.DataRoots[path]; isOwnRoot {
+				continue
+			}
+			for outer := range planner.DataRoots { // map order doesn't affect the answer
+				if protocol.FolderContains(outer, path) {
+					nested[path] = true
+				}
+			}
+		}
+	}
+	return slices.Sorted(maps.Keys(nested))
 }
 
 // distinctViews returns one view for each identity that the folder has on the accepted workers, sorted by worker.

@@ -18,8 +18,12 @@ import (
 
 // One worker lists a job's input, so the job would miss files if other workers had other files at the same path. If the
 // workers that could plan a job report different identities for a data root that it reads, the job is therefore planned
-// once for each identity. Each plan has a digest of the files that its worker has listed. The job fails if two digests
-// differ, and otherwise runs with the last plan. The earlier plans are discarded like those of lost attempts.
+// again, once for each identity. Each of these plans has a digest of the files that its worker has listed, which the
+// first plan lacks because a job on a shared folder shouldn't pay for it. The job fails if two digests differ, and
+// otherwise runs with the last plan. The earlier plans are discarded like those of lost attempts.
+//
+// If one worker's root lies inside another's, their identities can't be compared. The worker with the outer root then
+// plans the job first, and reports the identity of the inner folder.
 //
 // Copies can't stand in for a folder that changes, so a job that writes its output or follows files in such a root fails
 // at once. None of this is logged, so a new leader begins the comparison again.
@@ -37,10 +41,17 @@ type folderListing struct {
 // listingComparison is the state of comparing a job's input across workers.
 type listingComparison struct {
 	listings []folderListing
-	// planned has all roots of the workers that have planned the job, so that no folder is asked for twice.
+	// planned has all roots of the workers that have planned the job, so that no folder is asked for twice. The value
+	// says whether the plan had digests.
 	planned map[rootOnHost]bool
+	// innerIdentities has dataFolder.identitiesByOuterRoot for each folder's path.
+	innerIdentities map[string]map[rootOnHost]string
+	// comparesCopies means that planners are asked for digests.
+	comparesCopies bool
 	// awaited has the folders that the job still has to be planned on. It is empty between comparisons.
 	awaited map[rootOnHost]bool
+	// awaitedHost names one of the hosts with an awaited folder, for the reason why the job waits.
+	awaitedHost string
 	// recheckAt is the time of the latest timer that offerPlanningWhileAwaited has set.
 	recheckAt model.Time
 }
@@ -65,7 +76,7 @@ func (c *listingComparison) awaits(worker *workers.Worker) bool {
 func (l *Ledger) checkForUnlistedFolder(batch *batch, worker *workers.Worker) placement.Reason {
 	c := &batch.stage.job.listings
 	if batch.kind == model.KindPlan && len(c.awaited) > 0 && !c.awaits(worker) && l.hasEligibleWorker(batch, c.awaits) {
-		return placement.Reason{Kind: placement.FolderAlreadyListed}
+		return placement.Reason{Kind: placement.FolderAlreadyListed, Detail: c.awaitedHost}
 	}
 	return placement.Reason{}
 }
@@ -118,59 +129,96 @@ func (l *Ledger) compareListings(batch *batch, planner fileView, plan *workpb.Pl
 	job := batch.stage.job
 	c := &job.listings
 	if len(c.awaited) == 0 {
-		*c = listingComparison{planned: map[rootOnHost]bool{}}
+		*c = listingComparison{planned: map[rootOnHost]bool{}, innerIdentities: map[string]map[rootOnHost]string{}}
 	}
 	c.awaited = map[rootOnHost]bool{}
+	hasDigests := slices.ContainsFunc(plan.GetDataFolders(), func(f *workpb.DataFolder) bool { return len(f.GetListingDigest()) > 0 })
 	for path, identity := range planner.roots { // map order doesn't affect the answer
-		c.planned[rootOnHost{path, identity}] = true
+		root := rootOnHost{path, identity}
+		c.planned[root] = c.planned[root] || hasDigests
 	}
 
 	canPlan := func(w *workers.Worker) bool { return w.IsReady() && l.checkEligibility(batch, w).Kind == placement.OK }
 	for i, planned := range plan.GetDataFolders() {
-		folder := job.dataFolders[i]
-		views := l.distinctViews(&folder, canPlan)
-		if planned.GetMustBeShared() && len(views) > 1 {
-			return fmt.Sprintf("the data root %s is a different folder on %s, so the job would write or follow files on only one of them: %s",
-				displayPath(folder.path), formatHosts(views), differentFoldersAdvice)
-		}
-		if len(planned.GetListingDigest()) == 0 {
+		if !planned.GetIsListed() && !planned.GetMustBeShared() {
 			continue
+		}
+		folder := c.withInnerIdentities(job.dataFolders[i], planner, planned.GetIdentity())
+		views := l.distinctViews(&folder, canPlan)
+		certainViews := slices.DeleteFunc(slices.Clone(views), func(v fileView) bool {
+			_, isCertain := folder.identityIn(v.roots)
+			return !isCertain
+		})
+		areDifferent := len(certainViews) > 1
+		if planned.GetMustBeShared() && areDifferent {
+			return fmt.Sprintf("the data root %s is a different folder on %s, so the job would write or follow files on only one of them: %s",
+				displayPath(folder.path), formatHosts(certainViews), unsharedFolderAdvice)
 		}
 
 		// The planner's listing doesn't count if a step's labels keep the job away from the planner's folder.
-		identity := planner.roots[folder.path]
-		isSameFolder := func(v fileView) bool { return v.roots[folder.path] == identity }
+		identity, _ := folder.identityIn(planner.roots)
+		isSameFolder := func(v fileView) bool {
+			other, _ := folder.identityIn(v.roots)
+			return other == identity
+		}
 		isUsed := slices.ContainsFunc(views, isSameFolder) || len(planned.GetLabels()) == 0
-		if identity != "" && isUsed {
+		if planned.GetIsListed() && identity != "" && isUsed {
 			listing := folderListing{folder, planner, planned.GetListingDigest()}
 			if other, found := l.findDifferentListing(batch, listing); found {
 				return fmt.Sprintf("%s have different files in the data root %s, so the job would read only some of its input: %s",
 					formatHosts(sortViews([]fileView{other, planner})), displayPath(folder.path), differentFoldersAdvice)
 			}
-			c.listings = append(c.listings, listing)
+			if hasDigests {
+				c.listings = append(c.listings, listing)
+			}
 		}
 
 		// A planner without an identity has a network file system, which one other worker may be exporting.
+		if len(views) == 1 && (identity == "" || isSameFolder(views[0])) {
+			continue
+		}
+		c.comparesCopies = c.comparesCopies || areDifferent
 		for _, view := range views {
-			if root := (rootOnHost{folder.path, view.roots[folder.path]}); !c.planned[root] && (identity != "" || len(views) > 1) {
+			root := folder.rootIn(view.roots)
+			if hasDigest, wasPlanned := c.planned[root]; !wasPlanned || areDifferent && !hasDigest {
 				c.awaited[root] = true
+				c.awaitedHost = view.displayName(planner)
 			}
 		}
 	}
 	return ""
 }
 
-const differentFoldersAdvice = "mount a shared file system there and restart the workers, or select one host with --label"
+// withInnerIdentities records the identity that a planner has reported for a folder inside one of its roots. It returns
+// the folder with all such reports.
+func (c *listingComparison) withInnerIdentities(folder dataFolder, planner fileView, reported string) dataFolder {
+	_, isPlannersRoot := planner.roots[folder.path]
+	if c.innerIdentities[folder.path] == nil && (isPlannersRoot || reported != "") {
+		c.innerIdentities[folder.path] = map[rootOnHost]string{}
+	}
+	folder.identitiesByOuterRoot = c.innerIdentities[folder.path]
+	if root := folder.rootIn(planner.roots); !isPlannersRoot && root.identity != "" {
+		folder.identitiesByOuterRoot[root] = reported
+	}
+	return folder
+}
+
+const (
+	differentFoldersAdvice = "mount a shared file system there and restart the workers, or select one host with --label"
+	unsharedFolderAdvice   = differentFoldersAdvice + ", which sets worker_labels for the whole job; a step's labels are not enough"
+)
 
 // findDifferentListing returns the view of a worker that has another folder at a listing's path, and has found either
 // other files there, or none.
 func (l *Ledger) findDifferentListing(batch *batch, listing folderListing) (fileView, bool) {
 	job := batch.stage.job
 	folder := listing.folder
-	isOtherFolder := func(identity string) bool { return identity != "" && identity != listing.view.roots[folder.path] }
+	listed, _ := folder.identityIn(listing.view.roots)
+	isOtherFolder := func(identity string) bool { return identity != "" && identity != listed }
 	for _, other := range job.listings.listings {
+		identity, _ := folder.identityIn(other.view.roots)
 		isSameUse := other.folder.path == folder.path && maps.Equal(other.folder.labels, folder.labels)
-		if isSameUse && isOtherFolder(other.view.roots[folder.path]) && !bytes.Equal(other.digest, listing.digest) {
+		if isSameUse && isOtherFolder(identity) && len(listing.digest) > 0 && !bytes.Equal(other.digest, listing.digest) {
 			return other.view, true
 		}
 	}

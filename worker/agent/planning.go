@@ -21,14 +21,16 @@ import (
 
 // planJob makes the plan of a job. The planner may try queries on samples of the input.
 func (a *Agent) planJob(
-	ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int, onWait func([]*pb.Note),
+	ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, lease *workpb.Lease, onWait func([]*pb.Note),
 ) (*workpb.Plan, error) {
 	deps := a.plannerDeps(files)
 	deps.OnWait = onWait
+	deps.ComparesCopies = lease.GetComparesCopies()
+	deps.NestedDataRoots = lease.GetNestedDataRoots()
 	trial := a.runner.NewPlannerTrialAttempt(job)
 	deps.SlotMemoryBytes = trial.MemoryBytes
 	if !a.config.IsSingleUser {
-		deps.ClusterSlots = slots
+		deps.ClusterSlots = int(lease.GetFleetSlots())
 	}
 	// The hosts may not have attached yet, so assume that each host has as many cores as this machine.
 	if deps.RunsOnSSHHosts {

@@ -62,7 +62,7 @@ func newRunnerFixture(t *testing.T) *runnerFixture {
 	b := &runnerFixture{T: t, stepsByFunction: map[string]processor.Step{}}
 	b.Runner = NewRunner(Config{
 		WorkerName: "w", Slots: 4, MemoryBytes: 400, Store: store.NewMemory(), TempFolder: folder,
-		PlanJob: func(context.Context, *workpb.JobContext, *uploads.JobFiles, int, func([]*pb.Note)) (*workpb.Plan, error) {
+		PlanJob: func(context.Context, *workpb.JobContext, *uploads.JobFiles, *workpb.Lease, func([]*pb.Note)) (*workpb.Plan, error) {
 			return &workpb.Plan{Notes: []*pb.Note{{Text: "planned"}}, Stages: []*workpb.StagePlan{{}}}, nil
 		},
 		NewStep: b.newStep,
@@ -299,7 +299,7 @@ func TestPlanLease_ReturnsPlanAndRecoversPanic(t *testing.T) {
 	if b.requireDone(o) != nil || len(o.GetPlan().GetNotes()) != 1 || !slices.Contains(o.GetPlan().GetStages()[0].GetRequires(), protocol.PlanVersionRequirement()) {
 		t.Errorf("the outcome is %v", o)
 	}
-	b.Config.PlanJob = func(context.Context, *workpb.JobContext, *uploads.JobFiles, int, func([]*pb.Note)) (*workpb.Plan, error) {
+	b.Config.PlanJob = func(context.Context, *workpb.JobContext, *uploads.JobFiles, *workpb.Lease, func([]*pb.Note)) (*workpb.Plan, error) {
 		panic("no plan")
 	}
 	if o := b.runLease(newJobContext(), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PLAN)); o.GetPlan() != nil ||

@@ -54,7 +54,7 @@ func (r *Runner) dropFilesNotInList(ctx context.Context, list *workpb.FileList, 
 		if len(found) == 0 {
 			break
 		}
-		if protocol.MayReadPlannedPrefix(listed, found[0]) {
+		if protocol.MayReadPlannedPrefix(listed, found[0]) || protocol.IsCopyOfPlannedFile(listed, found[0]) {
 			found[0] = listed
 		}
 		kept = append(kept, found[0])

@@ -19,7 +19,7 @@ func (r *Runner) runPlanLease(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.JobFiles, progress *ProgressTracker,
 ) (*workpb.Plan, error) {
 	onWait := func(notes []*pb.Note) { progress.setStreamStatus(&pb.StreamStatus{Notes: notes}, nil) }
-	plan, err := r.PlanJob(ctx, job, files, int(lease.GetFleetSlots()), onWait)
+	plan, err := r.PlanJob(ctx, job, files, lease, onWait)
 	if err != nil {
 		return nil, err
 	}

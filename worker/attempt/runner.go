@@ -80,10 +80,10 @@ type Config struct {
 	NewStep func(job *workpb.JobContext, step *workpb.Step) (processor.Step, error)
 }
 
-// PlanFunc makes a job's plan from its spec, its ID and its uploads, for a cluster with the given number of slots.
+// PlanFunc makes a job's plan from its spec, its ID and its uploads, for the cluster that the lease describes.
 // If it has to wait for a stream's input, it passes the notes about the wait to onWait.
 type PlanFunc func(
-	ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int, onWait func([]*pb.Note),
+	ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, lease *workpb.Lease, onWait func([]*pb.Note),
 ) (*workpb.Plan, error)
 
 // NewRunner makes a runner.

@@ -147,8 +147,8 @@ var workerPhrases = [NumReasonKinds]singularPluralPhrase{
 		"have too little memory for the batch, which waits for a larger worker",
 	},
 	FolderAlreadyListed: {
-		"has listed the input, which a worker with another folder at that path must list too",
-		"have listed the input, which a worker with another folder at that path must list too",
+		"must leave the planning to %s, whose folder may have other files (select one host with --label to skip the comparison)",
+		"must leave the planning to %s, whose folder may have other files (select one host with --label to skip the comparison)",
 	},
 }
 

@@ -299,5 +299,6 @@ func (job *Job) isSameFile(current, before *workpb.Fragment) bool {
 	} else if job.StagePlan(1).Invocations != nil {
 		return current.Path == before.Path
 	}
-	return protocol.MayReadPlannedPrefix(before, current) || proto.Equal(model.WithoutCutPoints(current), model.WithoutCutPoints(before))
+	return protocol.MayReadPlannedPrefix(before, current) || protocol.IsCopyOfPlannedFile(before, current) ||
+		proto.Equal(model.WithoutCutPoints(current), model.WithoutCutPoints(before))
 }

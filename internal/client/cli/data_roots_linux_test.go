@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -23,6 +24,11 @@ func TestCluster_FailsIfWorkersSeeDifferentFiles(t *testing.T) {
 			"names/" + name + ".txt": "a\n", "sizes/a.txt": strings.Repeat("a\n", int(name[1]-'0')), "contents/a.txt": name + "\n",
 			"only-" + name + "/a.txt": "a\n", "copies/a.txt": "a\n", "copies/b.txt": "b\n", "copies/c.txt": "c\n",
 		}
+		for i := range 12 {
+			files[fmt.Sprintf("last/%02d.txt", i)] = "a\n"
+		}
+		files["last/11.txt"] = name[1:] + "\n"
+		files["middle/a.txt"] = strings.Repeat("a\n", 50_000) + name + strings.Repeat("a\n", 50_000)
 		for path, text := range files {
 			must.OK(t, os.MkdirAll(filepath.Dir(filepath.Join(data, path)), 0o700))
 			must.OK(t, os.WriteFile(filepath.Join(data, path), []byte(text), 0o600))
@@ -40,6 +46,8 @@ func TestCluster_FailsIfWorkersSeeDifferentFiles(t *testing.T) {
 		{countRowsQuery, data + "/names/"},
 		{countRowsQuery, data + "/sizes/*.txt"},
 		{countRowsQuery, data + "/contents/a.txt"},
+		{countRowsQuery, data + "/last"},
+		{countRowsQuery, data + "/middle"},
 		{countRowsQuery, data + "/only-n1"},
 		{countRowsQuery, data + "/only-n2"},
 		{countRowsQuery, data + "/names", "--incremental", "--key", "k"},
@@ -74,6 +82,39 @@ func TestCluster_FailsIfWorkersSeeDifferentFiles(t *testing.T) {
 		wantNoMessage(want, "job.yaml")
 	}
 
+	// The copies have different times. Three invocations wait for each other, so both hosts must read them.
+	meeting := filepath.Join(c.dir, "meeting")
+	must.OK(t, os.Mkdir(meeting, 0o700))
+	wantNoMessage("a\nb\nc\n", data+"/copies", "--batch", "1", "--shell", "--command",
+		"cd "+meeting+"; touch {/}; until [ -e a.txt -a -e b.txt -a -e c.txt ]; do sleep 0.05; done; cat {}")
+	for _, site := range []string{"n1", "n2"} { // neither host mistakes its copy of a table for a changed one
+		c.writeFile("job.yaml", "{source: {records: [x]}, tables: {t: '"+data+"/copies/b.txt'}, "+
+			"stages: [{command: cat, worker_labels: {site: "+site+"}}, {sql: 'SELECT t.line FROM input, t'}]}")
+		wantNoMessage("line\nb\n", "job.yaml")
+	}
+
 	c.mustStdout(c.runClient("workers", "cordon", "n1"))
 	wantNoMessage("n\n2\n", countRowsQuery, data+"/sizes")
+}
+
+func TestCluster_ComparesNestedDataRoots(t *testing.T) {
+	longtest.Skip(t)
+	skipWithoutSQL(t)
+	c := newWorkspace(t, nil).startCluster()
+	data := filepath.Join(t.TempDir(), "data")
+	writeInput := func(folder, text string) {
+		must.OK(t, os.MkdirAll(filepath.Join(data, folder), 0o700))
+		must.OK(t, os.WriteFile(filepath.Join(data, folder, "a.txt"), []byte(text), 0o600))
+	}
+	writeInput("same", "a\n")
+	writeInput("other", "a\n")
+	c.startWorker("n1", "--host", "n1", "--data-root", data+"/same", "--data-root", data+"/other")
+	must.OK(t, os.Rename(data+"/other", data+"/old"))
+	writeInput("other", "b\n")
+	c.startWorker("n2", "--host", "n2", "--data-root", data)
+
+	c.want(c.runClient("submit", "--wait", "--quiet", countRowsQuery, data+"/other"), 1, "", "n1 and n2 have different files")
+	c.want(c.runClient("submit", "--wait", "--quiet", "SELECT 1 v", "-o", data+"/other/out/"), 1, "", "a different folder on n1 and n2")
+	c.mustStdout(c.runClient("submit", "--wait", "--quiet", "FROM input", data+"/same/a.txt", "-o", data+"/same/out/"))
+	c.want(c.runClient("submit", "--wait", "--quiet", countRowsQuery, data+"/same/out"), 0, "n\n1\n")
 }

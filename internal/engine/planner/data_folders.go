@@ -8,6 +8,11 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
+
+	"google.golang.org/protobuf/reflect/protopath"
+	"google.golang.org/protobuf/reflect/protorange"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
@@ -17,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/source/fileid"
 	"github.com/millrace/millrace/internal/engine/source/uploads"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -27,17 +33,20 @@ import (
 // thousands of files, which all give the same answer.
 const maxResolvedPathsPerParent = 100
 
-// maxSampledFiles is how many files of an input contribute their first and last bytes to the digest of a listing, in
-// addition to their names and sizes. Every job on a cluster pays for reading them.
-const maxSampledFiles = 8
+// maxComparedMiddleBytes limits how much a comparison of copies reads in addition to both ends of every file. Without
+// it, one worker on each host would read the whole input before the job could start.
+const maxComparedMiddleBytes = 1 << 30
 
-// findDataFolders returns the value of Plan.data_folders.
-func (p *planner) findDataFolders() []*workpb.DataFolder {
+// findDataFolders returns the value of Plan.data_folders. With Deps.ComparesCopies, it also sets Fragment.copy in the plan.
+func (p *planner) findDataFolders(ctx context.Context) []*workpb.DataFolder {
 	if p.deps.DataRoots == nil {
 		return nil
 	}
 
-	f := &dataFolderFinder{roots: p.deps.DataRoots, rootPaths: p.deps.DataRoots.LocalPaths(), countByParent: map[string]int{}}
+	f := &dataFolderFinder{
+		roots: p.deps.DataRoots, rootPaths: p.deps.DataRoots.LocalPaths(), nestedRoots: p.deps.NestedDataRoots,
+		comparesCopies: p.deps.ComparesCopies, countByParent: map[string]int{}, copiesByPath: map[string]*workpb.ComparedCopy{},
+	}
 	if folder := f.addPath(p.spec.GetSink().GetFiles().GetFolder(), nil); folder != nil {
 		folder.MustBeShared = true
 	}
@@ -49,7 +58,7 @@ func (p *planner) findDataFolders() []*workpb.DataFolder {
 	// In p.spec, a stream's source has been replaced by a sample.
 	folders := f.addSource(p.job.GetSpec().GetSource(), p.deps.Uploads, sourceLabels)
 	if p.job.GetSpec().GetFollow() == nil {
-		f.digestListing(folders, p.source)
+		f.addListing(ctx, folders, p.source)
 	} else {
 		for _, folder := range folders {
 			folder.MustBeShared = true
@@ -61,8 +70,9 @@ func (p *planner) findDataFolders() []*workpb.DataFolder {
 		if name == p.plan.GetTable().GetName() { // the source has taken over the table's listing
 			table = p.source
 		}
-		f.digestListing(folders, table)
+		f.addListing(ctx, folders, table)
 	}
+	f.markComparedCopies(p.plan)
 
 	// Programs and functions open files by themselves, so look for paths in everything that they receive.
 	for i, stage := range jobspec.FlattenedStages(p.spec) {
@@ -89,10 +99,13 @@ func (p *planner) findDataFolders() []*workpb.DataFolder {
 
 // dataFolderFinder collects the folders that contain a job's paths.
 type dataFolderFinder struct {
-	roots         *dataroots.Roots
-	rootPaths     []string
-	countByParent map[string]int // how many paths in each folder were resolved
-	folders       []*workpb.DataFolder
+	roots          *dataroots.Roots
+	rootPaths      []string
+	nestedRoots    []string                        // see Deps.NestedDataRoots
+	comparesCopies bool                            // see Deps.ComparesCopies
+	copiesByPath   map[string]*workpb.ComparedCopy // the files that have been fingerprinted
+	countByParent  map[string]int                  // how many paths in each folder were resolved
+	folders        []*workpb.DataFolder
 }
 
 // addSource adds the paths of a source or a table, unless the client has uploaded its files. It returns their folders.
@@ -112,9 +125,9 @@ func (f *dataFolderFinder) addSource(src *pb.Source, uploaded *uploads.JobFiles,
 	return folders
 }
 
-// digestListing adds the listed files of an input to the digests of its folders. It leaves out the files' times, which
-// differ between copies. A file that can't be read contributes less, and thereby differs from a copy that can.
-func (f *dataFolderFinder) digestListing(folders []*workpb.DataFolder, in *input) {
+// addListing records that an input's files were listed in its folders, and adds them to the folders' digests if copies
+// are compared.
+func (f *dataFolderFinder) addListing(ctx context.Context, folders []*workpb.DataFolder, in *input) {
 	containingFolderByParent := map[string]string{}
 	isIn := func(folder *workpb.DataFolder, path string) bool {
 		if len(folders) == 1 {
@@ -122,41 +135,86 @@ func (f *dataFolderFinder) digestListing(folders []*workpb.DataFolder, in *input
 		}
 		parent := filepath.Dir(path)
 		if _, isKnown := containingFolderByParent[parent]; !isKnown {
-			containingFolderByParent[parent] = f.roots.ContainingFolder(path)
+			containingFolderByParent[parent] = f.containingFolder(path)
 		}
 		return containingFolderByParent[parent] == folder.Path
 	}
 
 	for _, folder := range folders {
-		sum := sha256.New()
-		sum.Write(folder.ListingDigest)
-		sampled := 0
-		for _, file := range in.listedFiles {
-			if !filepath.IsAbs(file.GetPath()) || !isIn(folder, file.GetPath()) {
-				continue
-			}
-			if file.GetExtent() == 0 { // planning has not needed the file's size
-				_ = source.Options{Roots: f.roots}.FillFileStats(context.Background(), []*workpb.Fragment{file})
-			}
-			fmt.Fprintf(sum, "%q %d\n", file.GetPath(), file.GetSizeBytes())
-			if sampled < maxSampledFiles {
-				sampled++
-				fmt.Fprintln(sum, f.hashFileEnds(file))
-			}
+		folder.IsListed = true
+		if f.comparesCopies {
+			files := slices.DeleteFunc(slices.Clone(in.listedFiles), func(file *workpb.Fragment) bool {
+				return !filepath.IsAbs(file.GetPath()) || !isIn(folder, file.GetPath())
+			})
+			folder.ListingDigest = f.digestFiles(ctx, folder.ListingDigest, files)
 		}
-		folder.ListingDigest = sum.Sum(nil)
 	}
 }
 
-// hashFileEnds returns a hash of the first and last bytes of a file, or 0 if it can't be read.
-func (f *dataFolderFinder) hashFileEnds(fragment *workpb.Fragment) uint64 {
-	file, err := f.roots.Open(fragment.GetPath())
-	if err != nil {
-		return 0
+// digestFiles extends a digest by the names, sizes and fingerprints of files. It leaves out their times, which differ
+// between copies. A file that can't be read contributes less, and thereby differs from a copy that can.
+func (f *dataFolderFinder) digestFiles(ctx context.Context, digest []byte, listed []*workpb.Fragment) []byte {
+	var files []*workpb.Fragment // an archive stands for its members
+	for _, file := range listed {
+		if file = source.ContainingFile(file); len(files) == 0 || files[len(files)-1].GetPath() != file.GetPath() {
+			files = append(files, &workpb.Fragment{Path: file.GetPath()})
+		}
 	}
-	defer file.Close()
-	fingerprint, _ := fileid.ComputeFingerprint(file, fragment.GetSizeBytes(), false)
-	return fingerprint.GetEnds()
+	comparedAt := time.Now().UnixNano()
+	options := source.Options{Roots: f.roots}
+	_ = options.FillFileStats(ctx, files) // a file that has disappeared can't be fingerprinted either
+
+	withMiddle := make([]bool, len(files))
+	remainingBytes := int64(maxComparedMiddleBytes)
+	for i, file := range files {
+		if middle := fileid.MiddleRegionBytes(file.GetSizeBytes()); middle <= remainingBytes {
+			withMiddle[i] = true
+			remainingBytes -= middle
+		}
+	}
+	fingerprints := make([]*bookmarkpb.Fingerprint, len(files))
+	_ = options.ForEachFragment(ctx, files, func(i int) error {
+		if opened, err := f.roots.Open(files[i].GetPath()); err == nil {
+			defer opened.Close()
+			fingerprints[i], _ = fileid.ComputeFingerprint(opened, files[i].GetSizeBytes(), withMiddle[i])
+		}
+		return nil
+	})
+
+	sum := sha256.New()
+	sum.Write(digest)
+	for i, file := range files {
+		fmt.Fprintf(sum, "%q %d %d %d\n", file.GetPath(), file.GetSizeBytes(), fingerprints[i].GetEnds(), fingerprints[i].GetMiddle())
+		f.copiesByPath[file.GetPath()] = &workpb.ComparedCopy{Ends: fingerprints[i].GetEnds(), ComparedUnixNanos: comparedAt}
+	}
+	return sum.Sum(nil)
+}
+
+// markComparedCopies sets Fragment.copy for the fingerprinted files, wherever the plan names them.
+func (f *dataFolderFinder) markComparedCopies(plan *workpb.Plan) {
+	if len(f.copiesByPath) == 0 {
+		return
+	}
+	_ = protorange.Range(plan.ProtoReflect(), func(at protopath.Values) error { // the function never fails
+		if message, ok := at.Index(-1).Value.Interface().(protoreflect.Message); ok {
+			if file, ok := message.Interface().(*workpb.Fragment); ok {
+				file.Copy = f.copiesByPath[file.GetPath()]
+			}
+		}
+		return nil
+	})
+}
+
+// containingFolder is like Roots.ContainingFolder, but also knows the roots of other workers. Workers with nested roots
+// therefore agree on a path's folder.
+func (f *dataFolderFinder) containingFolder(path string) string {
+	folder := f.roots.ContainingFolder(path)
+	for _, nested := range f.nestedRoots {
+		if folder != "" && protocol.FolderContains(folder, nested) && protocol.FolderContains(nested, filepath.Clean(path)) {
+			folder = nested
+		}
+	}
+	return folder
 }
 
 // addPathsInText adds the absolute paths that a command or a value contains. It ignores the root "/", which would match
@@ -184,7 +242,7 @@ func (f *dataFolderFinder) addPath(path string, labels map[string]string) *workp
 	}
 	f.countByParent[parent]++
 
-	folder := f.roots.ContainingFolder(path)
+	folder := f.containingFolder(path)
 	covers := func(known *workpb.DataFolder) bool {
 		return known.Path == folder && (len(known.Labels) == 0 || maps.Equal(known.Labels, labels))
 	}
@@ -194,6 +252,11 @@ func (f *dataFolderFinder) addPath(path string, labels map[string]string) *workp
 	if folder == "" || len(f.folders) == protocol.MaxDataFolders {
 		return nil
 	}
-	f.folders = append(f.folders, &workpb.DataFolder{Path: folder, Labels: labels})
-	return f.folders[len(f.folders)-1]
+
+	added := &workpb.DataFolder{Path: folder, Labels: labels}
+	if slices.Contains(f.nestedRoots, folder) {
+		added.Identity = f.roots.IdentityOf(folder)
+	}
+	f.folders = append(f.folders, added)
+	return added
 }

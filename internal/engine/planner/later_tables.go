@@ -53,10 +53,15 @@ func (b *stageBuilder) addTableChangeChecks(s *pb.Stage) {
 	}
 }
 
-func digestTableListing(t *workpb.Table, files []*workpb.Fragment) *workpb.ListedTable {
+// digestTableListing describes a table's files. The times must be left out if workers have their own copies of the files.
+func digestTableListing(t *workpb.Table, files []*workpb.Fragment, withTimes bool) *workpb.ListedTable {
 	sum := sha256.New()
 	for _, f := range files {
-		fmt.Fprintln(sum, f.GetPath(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
+		if withTimes {
+			fmt.Fprintln(sum, f.GetPath(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
+		} else {
+			fmt.Fprintln(sum, f.GetPath(), f.GetSizeBytes())
+		}
 	}
 	return &workpb.ListedTable{
 		Table:  &workpb.Table{Name: t.GetName(), Source: t.GetSource()},
@@ -79,7 +84,10 @@ func WarnIfLaterTablesChanged(ctx context.Context, stage *workpb.StagePlan, isFi
 		}
 		// Ignore a listing error here. The stage that reads the table will report it.
 		files, err := source.List(ctx, t.GetSource(), source.Options{Roots: r})
-		if err == nil && !bytes.Equal(digestTableListing(t, files).GetDigest(), planned.GetDigest()) {
+		matches := func(withTimes bool) bool {
+			return bytes.Equal(digestTableListing(t, files, withTimes).GetDigest(), planned.GetDigest())
+		}
+		if err == nil && !matches(true) && !matches(false) {
 			report(note.UnlistedFiles.New("name", t.GetName()))
 		}
 	}

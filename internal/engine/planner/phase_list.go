@@ -201,7 +201,7 @@ func (p *planner) listTable(ctx context.Context, t *workpb.Table) error {
 	// because reading a member detects a changed archive.
 	hasMembers := slices.ContainsFunc(listing.Fragments, func(f *workpb.Fragment) bool { return f.GetMember() != nil })
 	if in.fileAccess.Uploads == nil && len(jobspec.FlattenedStages(p.spec)) > 1 && !hasMembers {
-		p.listingsByTable[t] = digestTableListing(t, listing.Fragments)
+		p.listingsByTable[t] = digestTableListing(t, listing.Fragments, !p.deps.ComparesCopies)
 	}
 	return nil
 }

@@ -92,6 +92,10 @@ type Deps struct {
 	PrewarmDuckDB func()
 	// DataRoots are the folders whose files may be read and written. Nil allows all folders.
 	DataRoots *dataroots.Roots
+	// NestedDataRoots are the data roots of other workers that lie inside DataRoots.
+	NestedDataRoots []string
+	// ComparesCopies makes the planner fingerprint the listed files, because workers have different folders at their path.
+	ComparesCopies bool
 	// NetworkRules holds the addresses that may be reached. Nil allows all addresses.
 	NetworkRules *netpolicy.Rules
 	// BookmarkStore has the bookmarks.
@@ -264,7 +268,10 @@ func (p *planner) planOnce(ctx context.Context) (*workpb.Plan, error) {
 	advice.AppendRepeatedCallsCaution(p.spec, p.plan.GetNotes()...)
 	p.requireDrivers()
 	p.fingerprintReplanSteps()
-	p.plan.DataFolders = p.findDataFolders()
+	p.plan.DataFolders = p.findDataFolders(ctx)
+	if ctx.Err() != nil { // the digests are incomplete
+		return nil, context.Cause(ctx)
+	}
 	return p.plan, nil
 }
 

@@ -21,6 +21,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source/fileid"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -76,10 +78,23 @@ func checkUnchanged(file File, f *workpb.Fragment) error {
 	case info.Size() > f.GetSizeBytes() && f.GetUnit() == workpb.Unit_UNIT_BYTES && !IsRemoteObject(f) && mayBePlainText(f):
 		return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, note.InputChanged.New(
 			"file", f.GetPath(), "change", "has changed since it was planned", "detail", growingFileAdvice))
-	case info.Size() != f.GetSizeBytes() || info.ModTime().UnixNano() != f.GetModifiedUnixNanos():
+	case info.Size() != f.GetSizeBytes():
+		return FileChangedError(f)
+	case info.ModTime().UnixNano() != f.GetModifiedUnixNanos() && !isComparedCopy(file, info, f):
 		return FileChangedError(f)
 	}
 	return nil
+}
+
+// isComparedCopy reports whether a file with another time than planned is this host's copy of the planned file. The
+// fingerprint omits the middle of a large file, so the copy must also be older than the comparison.
+func isComparedCopy(file File, info fs.FileInfo, f *workpb.Fragment) bool {
+	compared := f.GetCopy()
+	if compared == nil || info.Size() != physicalEndOffset(f) || info.ModTime().UnixNano() >= compared.GetComparedUnixNanos() {
+		return false
+	}
+	matches, _ := fileid.MatchesFingerprint(file, &bookmarkpb.Fingerprint{Bytes: info.Size(), Ends: compared.GetEnds()})
+	return matches
 }
 
 // FileChangedError returns the failure for a file that is no longer as it was listed.

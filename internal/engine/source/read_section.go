@@ -85,6 +85,9 @@ func (s sectionFile) Stat() (fs.FileInfo, error) {
 	isIntact := info.Size() >= physicalEndOffset(f)
 	// If the size or time has changed and the plan has a fingerprint, use it to distinguish an append from a rewrite.
 	if ends := f.GetSection().GetEnds(); ends != 0 && (info.Size() > physicalEndOffset(f) || !info.ModTime().Equal(planned.ModifiedAt)) {
+		if isComparedCopy(s.File, info, f) {
+			return planned, nil
+		}
 		// The fingerprint doesn't cover the middle of the file, so a new time at the same size may hide an edit.
 		if f.GetSection().GetPrefix() && !protocol.HasGrown(s.File, f.GetSizeBytes(), f.GetModifiedUnixNanos()) {
 			return nil, FileChangedError(f)

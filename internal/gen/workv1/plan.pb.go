@@ -930,15 +930,19 @@ func (x *Plan) GetDataFolders() []*DataFolder {
 // DataFolder is a folder that a job uses on its workers.
 type DataFolder struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A data root, or the mount point of another file system inside a data root.
+	// A data root of the planner or of another worker, or the mount point of another file system inside a data root.
 	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
 	// If only one step names the folder: the labels that the step requires in addition to the job's.
 	Labels map[string]string `protobuf:"bytes,2,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// A digest of the files that the planner has listed there for the job's input and tables; empty if the folder
-	// holds neither. Identical copies have the same digest.
+	// With `is_listed` and Lease.compares_copies: a digest of the names, sizes and fingerprints of the listed files.
+	// Identical copies have the same digest.
 	ListingDigest []byte `protobuf:"bytes,3,opt,name=listing_digest,json=listingDigest,proto3" json:"listing_digest,omitempty"`
 	// The job writes its output there or follows files there, so copies of the folder can't replace a shared one.
-	MustBeShared  bool `protobuf:"varint,4,opt,name=must_be_shared,json=mustBeShared,proto3" json:"must_be_shared,omitempty"`
+	MustBeShared bool `protobuf:"varint,4,opt,name=must_be_shared,json=mustBeShared,proto3" json:"must_be_shared,omitempty"`
+	// The planner has listed files there for the job's input or tables.
+	IsListed bool `protobuf:"varint,5,opt,name=is_listed,json=isListed,proto3" json:"is_listed,omitempty"`
+	// For one of Lease.nested_data_roots: the folder's identity on the planner's host, as in Attach.data_root_ids.
+	Identity      string `protobuf:"bytes,6,opt,name=identity,proto3" json:"identity,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -999,6 +1003,20 @@ func (x *DataFolder) GetMustBeShared() bool {
 		return x.MustBeShared
 	}
 	return false
+}
+
+func (x *DataFolder) GetIsListed() bool {
+	if x != nil {
+		return x.IsListed
+	}
+	return false
+}
+
+func (x *DataFolder) GetIdentity() string {
+	if x != nil {
+		return x.Identity
+	}
+	return ""
 }
 
 // OutputTable is a Delta or Iceberg table that a job writes to, as its planner has found it.
@@ -1813,8 +1831,10 @@ type Fragment struct {
 	// The columns that may have dates or times which differ in Spark's legacy calendar, because the file uses that
 	// calendar and its statistics don't rule out old values.
 	LegacyCalendarColumns []string `protobuf:"bytes,541,rep,name=legacy_calendar_columns,json=legacyCalendarColumns,proto3" json:"legacy_calendar_columns,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// Set if workers have their own copies of the file, which may have other modification times.
+	Copy          *ComparedCopy `protobuf:"bytes,542,opt,name=copy,proto3" json:"copy,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Fragment) Reset() {
@@ -1987,6 +2007,68 @@ func (x *Fragment) GetLegacyCalendarColumns() []string {
 	return nil
 }
 
+func (x *Fragment) GetCopy() *ComparedCopy {
+	if x != nil {
+		return x.Copy
+	}
+	return nil
+}
+
+// ComparedCopy recognizes a copy of a planned file that has the same size, but another modification time.
+type ComparedCopy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Fingerprint.ends of the file.
+	Ends uint64 `protobuf:"fixed64,1,opt,name=ends,proto3" json:"ends,omitempty"`
+	// When the planner took the fingerprint, in nanoseconds since 1970. A file that was modified later has changed.
+	ComparedUnixNanos int64 `protobuf:"varint,2,opt,name=compared_unix_nanos,json=comparedUnixNanos,proto3" json:"compared_unix_nanos,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *ComparedCopy) Reset() {
+	*x = ComparedCopy{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ComparedCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ComparedCopy) ProtoMessage() {}
+
+func (x *ComparedCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ComparedCopy.ProtoReflect.Descriptor instead.
+func (*ComparedCopy) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ComparedCopy) GetEnds() uint64 {
+	if x != nil {
+		return x.Ends
+	}
+	return 0
+}
+
+func (x *ComparedCopy) GetComparedUnixNanos() int64 {
+	if x != nil {
+		return x.ComparedUnixNanos
+	}
+	return 0
+}
+
 // Member says where an archive stores a file.
 type Member struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2008,7 +2090,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2020,7 +2102,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2033,7 +2115,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Member) GetArchive() *Fragment {
@@ -2091,7 +2173,7 @@ type PostgresRead struct {
 
 func (x *PostgresRead) Reset() {
 	*x = PostgresRead{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2103,7 +2185,7 @@ func (x *PostgresRead) String() string {
 func (*PostgresRead) ProtoMessage() {}
 
 func (x *PostgresRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2116,7 +2198,7 @@ func (x *PostgresRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PostgresRead.ProtoReflect.Descriptor instead.
 func (*PostgresRead) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PostgresRead) GetSelection() *Selection {
@@ -2155,7 +2237,7 @@ type Cursor struct {
 
 func (x *Cursor) Reset() {
 	*x = Cursor{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2167,7 +2249,7 @@ func (x *Cursor) String() string {
 func (*Cursor) ProtoMessage() {}
 
 func (x *Cursor) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2180,7 +2262,7 @@ func (x *Cursor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cursor.ProtoReflect.Descriptor instead.
 func (*Cursor) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Cursor) GetColumn() string {
@@ -2238,7 +2320,7 @@ type LakeSchema struct {
 
 func (x *LakeSchema) Reset() {
 	*x = LakeSchema{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2250,7 +2332,7 @@ func (x *LakeSchema) String() string {
 func (*LakeSchema) ProtoMessage() {}
 
 func (x *LakeSchema) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2263,7 +2345,7 @@ func (x *LakeSchema) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeSchema.ProtoReflect.Descriptor instead.
 func (*LakeSchema) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *LakeSchema) GetTableId() string {
@@ -2301,7 +2383,7 @@ type LakeField struct {
 
 func (x *LakeField) Reset() {
 	*x = LakeField{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2313,7 +2395,7 @@ func (x *LakeField) String() string {
 func (*LakeField) ProtoMessage() {}
 
 func (x *LakeField) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2326,7 +2408,7 @@ func (x *LakeField) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeField.ProtoReflect.Descriptor instead.
 func (*LakeField) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *LakeField) GetName() string {
@@ -2386,7 +2468,7 @@ type LakeFile struct {
 
 func (x *LakeFile) Reset() {
 	*x = LakeFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2398,7 +2480,7 @@ func (x *LakeFile) String() string {
 func (*LakeFile) ProtoMessage() {}
 
 func (x *LakeFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2411,7 +2493,7 @@ func (x *LakeFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeFile.ProtoReflect.Descriptor instead.
 func (*LakeFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LakeFile) GetRows() int64 {
@@ -2448,7 +2530,7 @@ type LakeValue struct {
 
 func (x *LakeValue) Reset() {
 	*x = LakeValue{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2460,7 +2542,7 @@ func (x *LakeValue) String() string {
 func (*LakeValue) ProtoMessage() {}
 
 func (x *LakeValue) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2473,7 +2555,7 @@ func (x *LakeValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeValue.ProtoReflect.Descriptor instead.
 func (*LakeValue) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LakeValue) GetColumn() uint32 {
@@ -2513,7 +2595,7 @@ type LakeDeletes struct {
 
 func (x *LakeDeletes) Reset() {
 	*x = LakeDeletes{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2525,7 +2607,7 @@ func (x *LakeDeletes) String() string {
 func (*LakeDeletes) ProtoMessage() {}
 
 func (x *LakeDeletes) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2538,7 +2620,7 @@ func (x *LakeDeletes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeDeletes.ProtoReflect.Descriptor instead.
 func (*LakeDeletes) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LakeDeletes) GetKind() int32 {
@@ -2611,7 +2693,7 @@ type Partition struct {
 
 func (x *Partition) Reset() {
 	*x = Partition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2623,7 +2705,7 @@ func (x *Partition) String() string {
 func (*Partition) ProtoMessage() {}
 
 func (x *Partition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2636,7 +2718,7 @@ func (x *Partition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Partition.ProtoReflect.Descriptor instead.
 func (*Partition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Partition) GetTopic() string {
@@ -2744,7 +2826,7 @@ type StagePlan struct {
 
 func (x *StagePlan) Reset() {
 	*x = StagePlan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2756,7 +2838,7 @@ func (x *StagePlan) String() string {
 func (*StagePlan) ProtoMessage() {}
 
 func (x *StagePlan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2769,7 +2851,7 @@ func (x *StagePlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagePlan.ProtoReflect.Descriptor instead.
 func (*StagePlan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *StagePlan) GetName() string {
@@ -2941,7 +3023,7 @@ type ListedTable struct {
 
 func (x *ListedTable) Reset() {
 	*x = ListedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2953,7 +3035,7 @@ func (x *ListedTable) String() string {
 func (*ListedTable) ProtoMessage() {}
 
 func (x *ListedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2966,7 +3048,7 @@ func (x *ListedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedTable.ProtoReflect.Descriptor instead.
 func (*ListedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListedTable) GetTable() *Table {
@@ -3015,7 +3097,7 @@ type CallTraits struct {
 
 func (x *CallTraits) Reset() {
 	*x = CallTraits{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3027,7 +3109,7 @@ func (x *CallTraits) String() string {
 func (*CallTraits) ProtoMessage() {}
 
 func (x *CallTraits) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3040,7 +3122,7 @@ func (x *CallTraits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallTraits.ProtoReflect.Descriptor instead.
 func (*CallTraits) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CallTraits) GetStep() uint32 {
@@ -3107,7 +3189,7 @@ type InvocationTraits struct {
 
 func (x *InvocationTraits) Reset() {
 	*x = InvocationTraits{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3119,7 +3201,7 @@ func (x *InvocationTraits) String() string {
 func (*InvocationTraits) ProtoMessage() {}
 
 func (x *InvocationTraits) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3132,7 +3214,7 @@ func (x *InvocationTraits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvocationTraits.ProtoReflect.Descriptor instead.
 func (*InvocationTraits) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *InvocationTraits) GetOfItems() bool {
@@ -3171,7 +3253,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3183,7 +3265,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3196,7 +3278,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Scan) GetFirst() uint32 {
@@ -3241,7 +3323,7 @@ type StageRead struct {
 
 func (x *StageRead) Reset() {
 	*x = StageRead{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3253,7 +3335,7 @@ func (x *StageRead) String() string {
 func (*StageRead) ProtoMessage() {}
 
 func (x *StageRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3266,7 +3348,7 @@ func (x *StageRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageRead.ProtoReflect.Descriptor instead.
 func (*StageRead) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *StageRead) GetStages() []uint32 {
@@ -3330,7 +3412,7 @@ type CutPolicy struct {
 
 func (x *CutPolicy) Reset() {
 	*x = CutPolicy{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3342,7 +3424,7 @@ func (x *CutPolicy) String() string {
 func (*CutPolicy) ProtoMessage() {}
 
 func (x *CutPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3355,7 +3437,7 @@ func (x *CutPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CutPolicy.ProtoReflect.Descriptor instead.
 func (*CutPolicy) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CutPolicy) GetRule() CutRule {
@@ -3445,7 +3527,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3457,7 +3539,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3470,7 +3552,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -3762,7 +3844,7 @@ type GroupStep struct {
 
 func (x *GroupStep) Reset() {
 	*x = GroupStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3774,7 +3856,7 @@ func (x *GroupStep) String() string {
 func (*GroupStep) ProtoMessage() {}
 
 func (x *GroupStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3787,7 +3869,7 @@ func (x *GroupStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupStep.ProtoReflect.Descriptor instead.
 func (*GroupStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 // BlankStep replaces the values of some columns by NULL, because no later query uses them.
@@ -3803,7 +3885,7 @@ type BlankStep struct {
 
 func (x *BlankStep) Reset() {
 	*x = BlankStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3815,7 +3897,7 @@ func (x *BlankStep) String() string {
 func (*BlankStep) ProtoMessage() {}
 
 func (x *BlankStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3828,7 +3910,7 @@ func (x *BlankStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlankStep.ProtoReflect.Descriptor instead.
 func (*BlankStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *BlankStep) GetNames() []string {
@@ -3856,7 +3938,7 @@ type SaveStep struct {
 
 func (x *SaveStep) Reset() {
 	*x = SaveStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3868,7 +3950,7 @@ func (x *SaveStep) String() string {
 func (*SaveStep) ProtoMessage() {}
 
 func (x *SaveStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3881,7 +3963,7 @@ func (x *SaveStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStep.ProtoReflect.Descriptor instead.
 func (*SaveStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SaveStep) GetPart() string {
@@ -3904,7 +3986,7 @@ type SavedTable struct {
 
 func (x *SavedTable) Reset() {
 	*x = SavedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3916,7 +3998,7 @@ func (x *SavedTable) String() string {
 func (*SavedTable) ProtoMessage() {}
 
 func (x *SavedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3929,7 +4011,7 @@ func (x *SavedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedTable.ProtoReflect.Descriptor instead.
 func (*SavedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SavedTable) GetName() string {
@@ -3963,7 +4045,7 @@ type Needs struct {
 
 func (x *Needs) Reset() {
 	*x = Needs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3975,7 +4057,7 @@ func (x *Needs) String() string {
 func (*Needs) ProtoMessage() {}
 
 func (x *Needs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3988,7 +4070,7 @@ func (x *Needs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Needs.ProtoReflect.Descriptor instead.
 func (*Needs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Needs) GetCpus() uint32 {
@@ -4040,7 +4122,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4052,7 +4134,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4065,7 +4147,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -4135,7 +4217,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4147,7 +4229,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4160,7 +4242,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -4253,7 +4335,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4265,7 +4347,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4278,7 +4360,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -4392,7 +4474,7 @@ type TimeProbe struct {
 
 func (x *TimeProbe) Reset() {
 	*x = TimeProbe{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4404,7 +4486,7 @@ func (x *TimeProbe) String() string {
 func (*TimeProbe) ProtoMessage() {}
 
 func (x *TimeProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4417,7 +4499,7 @@ func (x *TimeProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeProbe.ProtoReflect.Descriptor instead.
 func (*TimeProbe) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *TimeProbe) GetAfter() uint32 {
@@ -4446,7 +4528,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4458,7 +4540,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4471,7 +4553,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -4498,7 +4580,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4510,7 +4592,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4523,7 +4605,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Window) GetStart() string {
@@ -4566,7 +4648,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4578,7 +4660,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4591,7 +4673,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -4623,7 +4705,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4635,7 +4717,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4648,7 +4730,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -4708,7 +4790,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4720,7 +4802,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4733,7 +4815,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -4821,7 +4903,7 @@ type BookmarkDraft struct {
 
 func (x *BookmarkDraft) Reset() {
 	*x = BookmarkDraft{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4833,7 +4915,7 @@ func (x *BookmarkDraft) String() string {
 func (*BookmarkDraft) ProtoMessage() {}
 
 func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4846,7 +4928,7 @@ func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
 func (*BookmarkDraft) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
@@ -5053,7 +5135,7 @@ type BookmarkRun struct {
 
 func (x *BookmarkRun) Reset() {
 	*x = BookmarkRun{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5065,7 +5147,7 @@ func (x *BookmarkRun) String() string {
 func (*BookmarkRun) ProtoMessage() {}
 
 func (x *BookmarkRun) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5078,7 +5160,7 @@ func (x *BookmarkRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkRun.ProtoReflect.Descriptor instead.
 func (*BookmarkRun) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *BookmarkRun) GetNumber() uint64 {
@@ -5120,7 +5202,7 @@ type BookmarkMarker struct {
 
 func (x *BookmarkMarker) Reset() {
 	*x = BookmarkMarker{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5132,7 +5214,7 @@ func (x *BookmarkMarker) String() string {
 func (*BookmarkMarker) ProtoMessage() {}
 
 func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5145,7 +5227,7 @@ func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
 func (*BookmarkMarker) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *BookmarkMarker) GetId() string {
@@ -5191,7 +5273,7 @@ type BookmarkChange struct {
 
 func (x *BookmarkChange) Reset() {
 	*x = BookmarkChange{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5203,7 +5285,7 @@ func (x *BookmarkChange) String() string {
 func (*BookmarkChange) ProtoMessage() {}
 
 func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5216,7 +5298,7 @@ func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
 func (*BookmarkChange) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *BookmarkChange) GetPart() string {
@@ -5255,7 +5337,7 @@ type BookmarkObject struct {
 
 func (x *BookmarkObject) Reset() {
 	*x = BookmarkObject{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5267,7 +5349,7 @@ func (x *BookmarkObject) String() string {
 func (*BookmarkObject) ProtoMessage() {}
 
 func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5280,7 +5362,7 @@ func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
 func (*BookmarkObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *BookmarkObject) GetName() string {
@@ -5344,7 +5426,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5356,7 +5438,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5369,7 +5451,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{47}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -5485,7 +5567,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5497,7 +5579,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5510,7 +5592,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{48}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Selection) GetTable() string {
@@ -5553,7 +5635,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5565,7 +5647,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5578,7 +5660,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{49}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Condition) GetOperator() string {
@@ -5630,7 +5712,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5642,7 +5724,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5655,7 +5737,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{50}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Table) GetName() string {
@@ -5731,7 +5813,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5743,7 +5825,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5756,7 +5838,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{51}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -5849,7 +5931,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5861,7 +5943,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5874,7 +5956,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{52}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -5919,7 +6001,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5931,7 +6013,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5944,7 +6026,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{53}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -6018,7 +6100,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6030,7 +6112,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6043,7 +6125,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{54}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -6088,7 +6170,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6100,7 +6182,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6113,7 +6195,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{55}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -6174,7 +6256,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6186,7 +6268,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6199,7 +6281,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{56}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -6235,7 +6317,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6247,7 +6329,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6260,7 +6342,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{57}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -6299,7 +6381,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6311,7 +6393,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6324,7 +6406,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{58}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -6416,7 +6498,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[59]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6428,7 +6510,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[59]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6441,7 +6523,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{59}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -6523,13 +6605,15 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x0epart_extension\x18> \x01(\tR\rpartExtension\x12A\n" +
 	"\foutput_table\x18\x88\x04 \x01(\v2\x1d.millrace.work.v1.OutputTableR\voutputTable\x12\x15\n" +
 	"\x05build\x18\x89\x04 \x01(\tR\x05build\x12@\n" +
-	"\fdata_folders\x18\xb0\x04 \x03(\v2\x1c.millrace.work.v1.DataFolderR\vdataFolders\"\xea\x01\n" +
+	"\fdata_folders\x18\xb0\x04 \x03(\v2\x1c.millrace.work.v1.DataFolderR\vdataFolders\"\xa3\x02\n" +
 	"\n" +
 	"DataFolder\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12@\n" +
 	"\x06labels\x18\x02 \x03(\v2(.millrace.work.v1.DataFolder.LabelsEntryR\x06labels\x12%\n" +
 	"\x0elisting_digest\x18\x03 \x01(\fR\rlistingDigest\x12$\n" +
-	"\x0emust_be_shared\x18\x04 \x01(\bR\fmustBeShared\x1a9\n" +
+	"\x0emust_be_shared\x18\x04 \x01(\bR\fmustBeShared\x12\x1b\n" +
+	"\tis_listed\x18\x05 \x01(\bR\bisListed\x12\x1a\n" +
+	"\bidentity\x18\x06 \x01(\tR\bidentity\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x96\x02\n" +
@@ -6601,7 +6685,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04head\x18\x01 \x01(\x03R\x04head\x12\x18\n" +
 	"\askipped\x18\x02 \x01(\x03R\askipped\x12\x12\n" +
 	"\x04ends\x18\x03 \x01(\x06R\x04ends\x12\x16\n" +
-	"\x06prefix\x18\x04 \x01(\bR\x06prefix\"\xe8\x05\n" +
+	"\x06prefix\x18\x04 \x01(\bR\x06prefix\"\x9d\x06\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -6624,9 +6708,13 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04lake\x18\xf4\x03 \x01(\v2\x1a.millrace.work.v1.LakeFileR\x04lake\x12\x1e\n" +
 	"\aprivate\x18\x92\x04 \x01(\fH\x00R\aprivate\x88\x01\x01\x121\n" +
 	"\x06member\x18\x9c\x04 \x01(\v2\x18.millrace.work.v1.MemberR\x06member\x127\n" +
-	"\x17legacy_calendar_columns\x18\x9d\x04 \x03(\tR\x15legacyCalendarColumnsB\n" +
+	"\x17legacy_calendar_columns\x18\x9d\x04 \x03(\tR\x15legacyCalendarColumns\x123\n" +
+	"\x04copy\x18\x9e\x04 \x01(\v2\x1e.millrace.work.v1.ComparedCopyR\x04copyB\n" +
 	"\n" +
-	"\b_private\"\xe0\x01\n" +
+	"\b_private\"R\n" +
+	"\fComparedCopy\x12\x12\n" +
+	"\x04ends\x18\x01 \x01(\x06R\x04ends\x12.\n" +
+	"\x13compared_unix_nanos\x18\x02 \x01(\x03R\x11comparedUnixNanos\"\xe0\x01\n" +
 	"\x06Member\x124\n" +
 	"\aarchive\x18\x01 \x01(\v2\x1a.millrace.work.v1.FragmentR\aarchive\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x19\n" +
@@ -7090,7 +7178,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 66)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -7112,206 +7200,208 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*Form)(nil),                      // 17: millrace.work.v1.Form
 	(*Section)(nil),                   // 18: millrace.work.v1.Section
 	(*Fragment)(nil),                  // 19: millrace.work.v1.Fragment
-	(*Member)(nil),                    // 20: millrace.work.v1.Member
-	(*PostgresRead)(nil),              // 21: millrace.work.v1.PostgresRead
-	(*Cursor)(nil),                    // 22: millrace.work.v1.Cursor
-	(*LakeSchema)(nil),                // 23: millrace.work.v1.LakeSchema
-	(*LakeField)(nil),                 // 24: millrace.work.v1.LakeField
-	(*LakeFile)(nil),                  // 25: millrace.work.v1.LakeFile
-	(*LakeValue)(nil),                 // 26: millrace.work.v1.LakeValue
-	(*LakeDeletes)(nil),               // 27: millrace.work.v1.LakeDeletes
-	(*Partition)(nil),                 // 28: millrace.work.v1.Partition
-	(*StagePlan)(nil),                 // 29: millrace.work.v1.StagePlan
-	(*ListedTable)(nil),               // 30: millrace.work.v1.ListedTable
-	(*CallTraits)(nil),                // 31: millrace.work.v1.CallTraits
-	(*InvocationTraits)(nil),          // 32: millrace.work.v1.InvocationTraits
-	(*Scan)(nil),                      // 33: millrace.work.v1.Scan
-	(*StageRead)(nil),                 // 34: millrace.work.v1.StageRead
-	(*CutPolicy)(nil),                 // 35: millrace.work.v1.CutPolicy
-	(*Step)(nil),                      // 36: millrace.work.v1.Step
-	(*GroupStep)(nil),                 // 37: millrace.work.v1.GroupStep
-	(*BlankStep)(nil),                 // 38: millrace.work.v1.BlankStep
-	(*SaveStep)(nil),                  // 39: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 40: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 41: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 42: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 43: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 44: millrace.work.v1.StreamStep
-	(*TimeProbe)(nil),                 // 45: millrace.work.v1.TimeProbe
-	(*Distinct)(nil),                  // 46: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 47: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 48: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 49: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 50: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 51: millrace.work.v1.BookmarkDraft
-	(*BookmarkRun)(nil),               // 52: millrace.work.v1.BookmarkRun
-	(*BookmarkMarker)(nil),            // 53: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 54: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 55: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 56: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 57: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 58: millrace.work.v1.Condition
-	(*Table)(nil),                     // 59: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 60: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 61: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 62: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 63: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 64: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 65: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 66: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 67: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 68: millrace.work.v1.ExistingFiles
-	nil,                               // 69: millrace.work.v1.DataFolder.LabelsEntry
-	nil,                               // 70: millrace.work.v1.Form.PartsEntry
-	nil,                               // 71: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 72: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 73: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 74: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 75: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 76: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 77: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 78: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 79: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 80: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 81: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 82: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 83: millrace.v1.ParquetOptions
+	(*ComparedCopy)(nil),              // 20: millrace.work.v1.ComparedCopy
+	(*Member)(nil),                    // 21: millrace.work.v1.Member
+	(*PostgresRead)(nil),              // 22: millrace.work.v1.PostgresRead
+	(*Cursor)(nil),                    // 23: millrace.work.v1.Cursor
+	(*LakeSchema)(nil),                // 24: millrace.work.v1.LakeSchema
+	(*LakeField)(nil),                 // 25: millrace.work.v1.LakeField
+	(*LakeFile)(nil),                  // 26: millrace.work.v1.LakeFile
+	(*LakeValue)(nil),                 // 27: millrace.work.v1.LakeValue
+	(*LakeDeletes)(nil),               // 28: millrace.work.v1.LakeDeletes
+	(*Partition)(nil),                 // 29: millrace.work.v1.Partition
+	(*StagePlan)(nil),                 // 30: millrace.work.v1.StagePlan
+	(*ListedTable)(nil),               // 31: millrace.work.v1.ListedTable
+	(*CallTraits)(nil),                // 32: millrace.work.v1.CallTraits
+	(*InvocationTraits)(nil),          // 33: millrace.work.v1.InvocationTraits
+	(*Scan)(nil),                      // 34: millrace.work.v1.Scan
+	(*StageRead)(nil),                 // 35: millrace.work.v1.StageRead
+	(*CutPolicy)(nil),                 // 36: millrace.work.v1.CutPolicy
+	(*Step)(nil),                      // 37: millrace.work.v1.Step
+	(*GroupStep)(nil),                 // 38: millrace.work.v1.GroupStep
+	(*BlankStep)(nil),                 // 39: millrace.work.v1.BlankStep
+	(*SaveStep)(nil),                  // 40: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 41: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 42: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 43: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 44: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 45: millrace.work.v1.StreamStep
+	(*TimeProbe)(nil),                 // 46: millrace.work.v1.TimeProbe
+	(*Distinct)(nil),                  // 47: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 48: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 49: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 50: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 51: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 52: millrace.work.v1.BookmarkDraft
+	(*BookmarkRun)(nil),               // 53: millrace.work.v1.BookmarkRun
+	(*BookmarkMarker)(nil),            // 54: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 55: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 56: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 57: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 58: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 59: millrace.work.v1.Condition
+	(*Table)(nil),                     // 60: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 61: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 62: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 63: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 64: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 65: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 66: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 67: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 68: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 69: millrace.work.v1.ExistingFiles
+	nil,                               // 70: millrace.work.v1.DataFolder.LabelsEntry
+	nil,                               // 71: millrace.work.v1.Form.PartsEntry
+	nil,                               // 72: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 73: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 74: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 75: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 76: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 77: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 78: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 79: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 80: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 81: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 82: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 83: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 84: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	19,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
-	29,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	75,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	76,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	30,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
+	76,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	77,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	16,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	16,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	75,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	77,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	51,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	76,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	78,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	52,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
 	15,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	78,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
-	23,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
+	79,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	24,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
 	14,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	59,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	33,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	29,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	60,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	34,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	30,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
 	15,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	28,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
+	29,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
 	13,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	67,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	68,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
 	11,  // 20: millrace.work.v1.Plan.output_table:type_name -> millrace.work.v1.OutputTable
 	10,  // 21: millrace.work.v1.Plan.data_folders:type_name -> millrace.work.v1.DataFolder
-	69,  // 22: millrace.work.v1.DataFolder.labels:type_name -> millrace.work.v1.DataFolder.LabelsEntry
-	24,  // 23: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
+	70,  // 22: millrace.work.v1.DataFolder.labels:type_name -> millrace.work.v1.DataFolder.LabelsEntry
+	25,  // 23: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
 	12,  // 24: millrace.work.v1.OutputTable.computed:type_name -> millrace.work.v1.ComputedPartition
-	75,  // 25: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
+	76,  // 25: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
 	0,   // 26: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
 	17,  // 27: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
-	70,  // 28: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
+	71,  // 28: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
 	0,   // 29: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	79,  // 30: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	28,  // 31: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
+	80,  // 30: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	29,  // 31: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
 	18,  // 32: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
-	25,  // 33: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
-	20,  // 34: millrace.work.v1.Fragment.member:type_name -> millrace.work.v1.Member
-	19,  // 35: millrace.work.v1.Member.archive:type_name -> millrace.work.v1.Fragment
-	57,  // 36: millrace.work.v1.PostgresRead.selection:type_name -> millrace.work.v1.Selection
-	22,  // 37: millrace.work.v1.PostgresRead.cursor:type_name -> millrace.work.v1.Cursor
-	24,  // 38: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
-	24,  // 39: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
-	26,  // 40: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
-	27,  // 41: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
-	36,  // 42: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,   // 43: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	35,  // 44: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.CutPolicy
-	36,  // 45: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,   // 46: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	75,  // 47: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	30,  // 48: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
-	34,  // 49: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.StageRead
-	33,  // 50: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	31,  // 51: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.CallTraits
-	32,  // 52: millrace.work.v1.StagePlan.invocations:type_name -> millrace.work.v1.InvocationTraits
-	59,  // 53: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
-	59,  // 54: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,   // 55: millrace.work.v1.StageRead.mode:type_name -> millrace.work.v1.ReadMode
-	4,   // 56: millrace.work.v1.CutPolicy.rule:type_name -> millrace.work.v1.CutRule
-	56,  // 57: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	60,  // 58: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	61,  // 59: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	67,  // 60: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	62,  // 61: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	48,  // 62: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	44,  // 63: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	63,  // 64: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	65,  // 65: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	66,  // 66: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	42,  // 67: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	43,  // 68: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	39,  // 69: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	37,  // 70: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
-	38,  // 71: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
-	40,  // 72: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	59,  // 73: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	41,  // 74: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	55,  // 75: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	71,  // 76: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	36,  // 77: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	36,  // 78: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	36,  // 79: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	36,  // 80: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	16,  // 81: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	47,  // 82: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	72,  // 83: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	46,  // 84: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	16,  // 85: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	45,  // 86: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
-	36,  // 87: millrace.work.v1.StreamStep.stateful:type_name -> millrace.work.v1.Step
-	36,  // 88: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
-	36,  // 89: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,   // 90: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,   // 91: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	24,  // 92: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
-	49,  // 93: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	54,  // 94: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	53,  // 95: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	53,  // 96: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	73,  // 97: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	54,  // 98: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	74,  // 99: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	52,  // 100: millrace.work.v1.BookmarkDraft.replaced_runs:type_name -> millrace.work.v1.BookmarkRun
-	55,  // 101: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	16,  // 102: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	16,  // 103: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	59,  // 104: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	57,  // 105: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	58,  // 106: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	58,  // 107: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	16,  // 108: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	80,  // 109: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	9,   // 110: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	16,  // 111: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	7,   // 112: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	81,  // 113: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	8,   // 114: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	82,  // 115: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	16,  // 116: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	64,  // 117: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	75,  // 118: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	75,  // 119: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	16,  // 120: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	16,  // 121: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	75,  // 122: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	83,  // 123: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	68,  // 124: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	16,  // 125: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	16,  // 126: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	17,  // 127: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
-	55,  // 128: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	129, // [129:129] is the sub-list for method output_type
-	129, // [129:129] is the sub-list for method input_type
-	129, // [129:129] is the sub-list for extension type_name
-	129, // [129:129] is the sub-list for extension extendee
-	0,   // [0:129] is the sub-list for field type_name
+	26,  // 33: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
+	21,  // 34: millrace.work.v1.Fragment.member:type_name -> millrace.work.v1.Member
+	20,  // 35: millrace.work.v1.Fragment.copy:type_name -> millrace.work.v1.ComparedCopy
+	19,  // 36: millrace.work.v1.Member.archive:type_name -> millrace.work.v1.Fragment
+	58,  // 37: millrace.work.v1.PostgresRead.selection:type_name -> millrace.work.v1.Selection
+	23,  // 38: millrace.work.v1.PostgresRead.cursor:type_name -> millrace.work.v1.Cursor
+	25,  // 39: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
+	25,  // 40: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
+	27,  // 41: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
+	28,  // 42: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
+	37,  // 43: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	2,   // 44: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	36,  // 45: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.CutPolicy
+	37,  // 46: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	3,   // 47: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	76,  // 48: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	31,  // 49: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
+	35,  // 50: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.StageRead
+	34,  // 51: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	32,  // 52: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.CallTraits
+	33,  // 53: millrace.work.v1.StagePlan.invocations:type_name -> millrace.work.v1.InvocationTraits
+	60,  // 54: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	60,  // 55: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,   // 56: millrace.work.v1.StageRead.mode:type_name -> millrace.work.v1.ReadMode
+	4,   // 57: millrace.work.v1.CutPolicy.rule:type_name -> millrace.work.v1.CutRule
+	57,  // 58: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	61,  // 59: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	62,  // 60: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	68,  // 61: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	63,  // 62: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	49,  // 63: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	45,  // 64: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	64,  // 65: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	66,  // 66: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	67,  // 67: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	43,  // 68: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	44,  // 69: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	40,  // 70: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	38,  // 71: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
+	39,  // 72: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
+	41,  // 73: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	60,  // 74: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	42,  // 75: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	56,  // 76: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	72,  // 77: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	37,  // 78: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	37,  // 79: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	37,  // 80: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	37,  // 81: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	16,  // 82: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	48,  // 83: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	73,  // 84: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	47,  // 85: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	16,  // 86: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	46,  // 87: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
+	37,  // 88: millrace.work.v1.StreamStep.stateful:type_name -> millrace.work.v1.Step
+	37,  // 89: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
+	37,  // 90: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,   // 91: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,   // 92: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	25,  // 93: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
+	50,  // 94: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	55,  // 95: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	54,  // 96: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	54,  // 97: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	74,  // 98: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	55,  // 99: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	75,  // 100: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	53,  // 101: millrace.work.v1.BookmarkDraft.replaced_runs:type_name -> millrace.work.v1.BookmarkRun
+	56,  // 102: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	16,  // 103: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	16,  // 104: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	60,  // 105: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	58,  // 106: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	59,  // 107: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	59,  // 108: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	16,  // 109: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	81,  // 110: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	9,   // 111: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	16,  // 112: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	7,   // 113: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	82,  // 114: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	8,   // 115: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	83,  // 116: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	16,  // 117: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	65,  // 118: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	76,  // 119: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	76,  // 120: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	16,  // 121: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	16,  // 122: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	76,  // 123: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	84,  // 124: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	69,  // 125: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	16,  // 126: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	16,  // 127: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	17,  // 128: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	56,  // 129: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	130, // [130:130] is the sub-list for method output_type
+	130, // [130:130] is the sub-list for method input_type
+	130, // [130:130] is the sub-list for extension type_name
+	130, // [130:130] is the sub-list for extension extendee
+	0,   // [0:130] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -7322,10 +7412,10 @@ func file_millrace_work_v1_plan_proto_init() {
 	file_millrace_work_v1_plan_proto_msgTypes[4].OneofWrappers = []any{}
 	file_millrace_work_v1_plan_proto_msgTypes[7].OneofWrappers = []any{}
 	file_millrace_work_v1_plan_proto_msgTypes[10].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[11].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[17].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[20].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[27].OneofWrappers = []any{
+	file_millrace_work_v1_plan_proto_msgTypes[12].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[18].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[21].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[28].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -7342,14 +7432,14 @@ func file_millrace_work_v1_plan_proto_init() {
 		(*Step_Group)(nil),
 		(*Step_Blank)(nil),
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[35].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[36].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   66,
+			NumMessages:   67,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

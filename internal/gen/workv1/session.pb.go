@@ -2909,8 +2909,13 @@ type Lease struct {
 	// Another driver may have written to the stream's sink since the checkpoint in `inputs`, so a driver
 	// that the worker has kept from an earlier lease must not continue.
 	ReplacesDriver bool `protobuf:"varint,24,opt,name=replaces_driver,json=replacesDriver,proto3" json:"replaces_driver,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// For planning: workers have different folders at a path that the job uses, so the planner fingerprints the
+	// files that it lists. See DataFolder.listing_digest.
+	ComparesCopies bool `protobuf:"varint,560,opt,name=compares_copies,json=comparesCopies,proto3" json:"compares_copies,omitempty"`
+	// For planning: the data roots of other workers that lie inside this worker's roots.
+	NestedDataRoots []string `protobuf:"bytes,561,rep,name=nested_data_roots,json=nestedDataRoots,proto3" json:"nested_data_roots,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
@@ -3165,6 +3170,20 @@ func (x *Lease) GetReplacesDriver() bool {
 		return x.ReplacesDriver
 	}
 	return false
+}
+
+func (x *Lease) GetComparesCopies() bool {
+	if x != nil {
+		return x.ComparesCopies
+	}
+	return false
+}
+
+func (x *Lease) GetNestedDataRoots() []string {
+	if x != nil {
+		return x.NestedDataRoots
+	}
+	return nil
 }
 
 // OutputList is a list of outputs, in source order.
@@ -3752,7 +3771,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x0eOverflowObject\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\x8b\v\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xe2\v\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3791,7 +3810,9 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x12first_retry_number\x18\xf2\x01 \x01(\rR\x10firstRetryNumber\x12:\n" +
 	"\apartner\x18\xcc\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\apartner\x12/\n" +
 	"\x13has_successful_call\x18\xcb\x02 \x01(\bR\x11hasSuccessfulCall\x12'\n" +
-	"\x0freplaces_driver\x18\x18 \x01(\bR\x0ereplacesDriver\"@\n" +
+	"\x0freplaces_driver\x18\x18 \x01(\bR\x0ereplacesDriver\x12(\n" +
+	"\x0fcompares_copies\x18\xb0\x04 \x01(\bR\x0ecomparesCopies\x12+\n" +
+	"\x11nested_data_roots\x18\xb1\x04 \x03(\tR\x0fnestedDataRoots\"@\n" +
 	"\n" +
 	"OutputList\x122\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"{\n" +

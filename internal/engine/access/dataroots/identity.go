@@ -25,6 +25,21 @@ func (r *Roots) Identities() map[string]string {
 	return identities
 }
 
+// IdentityOf returns the identity that a folder inside the roots would have as a root. A missing folder has the
+// identity of the nearest folder above it, in which it would be created.
+func (r *Roots) IdentityOf(folder string) string {
+	at, err := r.resolvePath(folder)
+	if err != nil {
+		return ""
+	}
+	for path := at.relativePath; path != "." && path != ""; path = filepath.Dir(path) {
+		if _, err := at.dir.Stat(path); err == nil {
+			return folderIdentity(filepath.Join(at.resolvedPath, path))
+		}
+	}
+	return at.identity
+}
+
 // folderIdentity returns a hash of the machine's boot ID and the folder's device and inode. It returns "" if one of them
 // is unknown, or if the folder may be shared with other machines.
 func folderIdentity(folder string) string {

@@ -30,6 +30,7 @@ func FormatSummary(summary *pb.Summary) string {
 	if n := note.NothingNew.FindIn(job.GetNotes()); n != nil && api.Finished(job.GetState()) {
 		// "Nothing new" would be misleading if the same command has just finished an interrupted job.
 		switch {
+		case n.GetSeverity() == note.Notice: // notices are printed as they arrive
 		case job.GetEarlierJob() == "":
 			fmt.Fprintln(&b, "millrace:", Sanitize(n.GetText())+missingFilesNote)
 		case summary.GetLocal() == nil, missingFilesNote != "": // a local run has already printed that job's summary

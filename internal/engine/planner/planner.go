@@ -188,7 +188,6 @@ func (p *planner) cloneForRetry() *planner {
 	next.forgetsSourceColumns = p.forgetsSourceColumns
 	next.prefixes = p.prefixes
 	next.measuredResultBytes = p.measuredResultBytes
-	next.recoveredCommitNotes = p.recoveredCommitNotes
 	next.finishedCommits = p.finishedCommits
 	return next
 }
@@ -222,11 +221,12 @@ func (p *planner) planWithRetries(ctx context.Context) (*workpb.Plan, error) {
 		return again.planWithRetries(ctx)
 	}
 
-	for _, commit := range p.finishedCommits {
-		sink.NewOutputFolder(p.deps.DataRoots, p.job).EndHandover(ctx, commit, false)
+	// If planning has failed or was interrupted, keep the receipts, so that the next run can still adopt a commit.
+	if err == nil && p.finishesCommits() {
+		sink.NewOutputFolder(p.deps.DataRoots, p.job).EndHandover(ctx, p.finishedCommits)
 	}
 	if failed != nil {
-		for _, n := range p.recoveredCommitNotes { // a refused job has no plan, so put its notes into the error
+		for _, n := range p.finishedCommitNotes() { // a refused job has no plan, so put its notes into the error
 			failed.Detail.Message = n.GetText() + "; then: " + failed.Error()
 		}
 	}
@@ -294,8 +294,7 @@ type planner struct {
 	skipsSourcePruning   bool                   // pruneObjectsTentatively is disabled for the source's objects
 	skipsTablePruning    bool                   // pruneObjectsTentatively is disabled for the tables' objects
 	forgetsSourceColumns bool                   // the queries didn't bind to a source without values; see forgetMadeUpColumns
-	recoveredCommitNotes []*pb.Note             // notes about the interrupted commits that finishInterruptedCommits has completed
-	finishedCommits      []sink.FinishedCommit  // those commits
+	finishedCommits      []sink.FinishedCommit  // the interrupted commits that finishInterruptedCommits has completed
 
 	source            *input            // nil until it is opened
 	tableInputsByName map[string]*input // the tables that have been opened, by name
@@ -508,17 +507,27 @@ func (p *planner) planFiniteJob(ctx context.Context) error {
 
 // finishInterruptedCommits finishes interrupted commits to the output folder, before anything looks at its files.
 func (p *planner) finishInterruptedCommits(ctx context.Context) error {
-	if _, isFolder := p.outputSink.(sink.OutputFolder); !isFolder || p.isPlanOnly {
+	if !p.finishesCommits() {
 		return nil
 	}
 	// Open the sink here instead of using p.outputFolder, which is nil for a stream.
 	commits, err := sink.NewOutputFolder(p.deps.DataRoots, p.job).FinishCommits(ctx)
 	p.finishedCommits = append(p.finishedCommits, commits...)
-	for _, c := range commits {
-		p.recoveredCommitNotes = append(p.recoveredCommitNotes, note.FinishedCommit.New("job", c.Job, "folder", p.spec.GetSink().GetFiles().GetFolder()))
-	}
-	for _, n := range p.recoveredCommitNotes {
+	for _, n := range p.finishedCommitNotes() {
 		p.addNote(n)
 	}
 	return err
+}
+
+// finishesCommits reports whether the job is going to write to a folder, and so must finish the commits there.
+func (p *planner) finishesCommits() bool {
+	_, isFolder := p.outputSink.(sink.OutputFolder)
+	return isFolder && !p.isPlanOnly
+}
+
+func (p *planner) finishedCommitNotes() (notes []*pb.Note) {
+	for _, c := range p.finishedCommits {
+		notes = append(notes, note.FinishedCommit.New("job", c.Job, "folder", p.spec.GetSink().GetFiles().GetFolder()))
+	}
+	return notes
 }

@@ -9,8 +9,10 @@ import (
 	"maps"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -22,7 +24,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file decides whether an appending job repeats a job whose interrupted commit it has just finished. The output
+// This file decides whether an appending job repeats a job whose interrupted commit has been finished. The output
 // then has the job's rows already. Package sink explains the protocol, in folder_repeat.go.
 
 // skipRepeatedAppend replaces the plan with one that does nothing if the job is such a repetition, and reports whether
@@ -36,34 +38,42 @@ func (p *planner) skipRepeatedAppend(ctx context.Context) (bool, error) {
 		return false, nil
 	}
 	p.outputFolder.SetAppendDigest(digest)
-	if p.job.GetRetryNumber() > 0 { // the plan must fit the batches that the job has finished
+	if !p.finishesCommits() || p.deps.IsDryRun {
+		return false, nil
+	}
+	// A retry's plan must fit the batches that the job has finished, unless the job was interrupted before it had a
+	// plan. The coordinator offers a file list to a job that has had a plan only if that plan had one.
+	hadPlan := !p.job.GetMayUseFileList() || p.job.GetFileList() != nil
+	if p.job.GetRetryNumber() > 0 && hadPlan {
 		return false, nil
 	}
 
 	folder := p.spec.GetSink().GetFiles().GetFolder()
 	for _, commit := range p.finishedCommits {
-		if !commit.HasAppendDigest(digest) {
-			continue
-		}
-		if commit.IsIncomplete {
+		if commit.AppendDigest == digest && commit.IsIncomplete {
 			return false, processor.Fatal("job %s had the same steps and input, and its result is incomplete, so appending again would "+
 				"duplicate rows in %s: use millrace retry %[1]s to add the missing rows", commit.Job, folder)
 		}
-		if p.outputFolder.EndHandover(ctx, commit, true) {
-			p.plan = &workpb.Plan{Notes: slices.Clone(p.recoveredCommitNotes)}
-			p.addNote(note.NothingNew.New("where", "to append, because job "+commit.Job+" had the same steps and input"))
-			p.planNoWork()
-			return true, nil
-		}
 	}
-	return false, nil
+	job, err := p.outputFolder.AdoptCommit(ctx, digest)
+	if job == "" {
+		return false, err
+	}
+
+	n := note.NothingNew.New("where", "to append, because job "+job+" had the same steps and input")
+	n.Severity = note.Notice // even --quiet shows it, because a program may depend on something that the digest misses
+	p.plan = &workpb.Plan{Notes: append(p.finishedCommitNotes(), n)}
+	p.planNoWork()
+	return true, nil
 }
 
 // appendDigest returns a digest of the job's steps and of the versions of its input files. It returns "" if the job has
 // other input, such as a database or records that came through a pipe, because equal records may well be new ones.
 func (p *planner) appendDigest() string {
 	spec := p.originalSpec()
-	if len(spec.GetSource().GetRecords()) > 0 || len(spec.GetSource().GetLists()) > 0 {
+	// A program that runs for each line may open the file that the line names, and the planner doesn't read the lines.
+	runsForEachLine := func(s *pb.Stage) bool { return s.GetCommandOptions().GetEachLine() }
+	if len(spec.GetSource().GetRecords()) > 0 || slices.ContainsFunc(jobspec.FlattenedStages(spec), runsForEachLine) {
 		return ""
 	}
 
@@ -73,11 +83,17 @@ func (p *planner) appendDigest() string {
 	options.Folder = ""
 	output.Files.Folder = ""
 
-	hash := sha256.New()
-	fmt.Fprintln(hash, p.plan.GetBuild(), hashProto(&pb.JobSpec{
+	steps := proto.CloneOf(&pb.JobSpec{
 		Source: options, TableOptions: spec.GetTableOptions(), Stages: spec.GetStages(),
 		Params: spec.GetParams(), TimeZone: spec.GetTimeZone(), Batch: spec.GetBatch(), Sink: output,
-	}))
+	})
+	clearLimitOptions(steps.ProtoReflect())
+
+	hash := sha256.New()
+	fmt.Fprintln(hash, p.plan.GetBuild(), hashProto(steps))
+	if !p.writeListedFileVersions(hash, options.GetLists()) {
+		return ""
+	}
 	for _, s := range jobspec.FlattenedStages(spec) {
 		if path, _, ok := jobspec.ParsePythonReference(s.GetPython()); ok {
 			fmt.Fprintln(hash, p.hashScript(path), p.hashImportedModules(path))
@@ -107,6 +123,50 @@ func (p *planner) appendDigest() string {
 		}
 	}
 	return fmt.Sprintf("%.16x", hash.Sum(nil))
+}
+
+// clearLimitOptions clears the options that only say when, where and how fast a job runs. It also clears the groups of
+// options that contained nothing else.
+func clearLimitOptions(m protoreflect.Message) {
+	for field, value := range m.Range {
+		switch {
+		case jobspec.FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_LIMIT:
+			m.Clear(field)
+		case field.Message() == nil, field.IsMap() && field.MapValue().Message() == nil:
+		case field.IsMap():
+			for _, entry := range value.Map().Range {
+				clearLimitOptions(entry.Message())
+			}
+		case field.IsList():
+			for i := range value.List().Len() {
+				clearLimitOptions(value.List().Get(i).Message())
+			}
+		default:
+			clearLimitOptions(value.Message())
+			if proto.Size(value.Message().Interface()) == 0 {
+				m.Clear(field)
+			}
+		}
+	}
+}
+
+// writeListedFileVersions is like writeFileVersions, for lists of values. It returns false unless each value names a
+// regular file. A name such as /dev/stdin doesn't count, because it means another file in each process.
+func (p *planner) writeListedFileVersions(to io.Writer, lists []*pb.ValueList) bool {
+	for _, list := range lists {
+		for _, value := range list.GetValues() {
+			path, err := filepath.Abs(value)
+			if err != nil || path == "/dev/stdin" || strings.HasPrefix(path, "/dev/fd/") || strings.HasPrefix(path, "/proc/") {
+				return false
+			}
+			info, err := p.deps.DataRoots.Stat(value)
+			if err != nil || !info.Mode().IsRegular() {
+				return false
+			}
+			fmt.Fprintf(to, "%q %d %d\n", path, info.Size(), info.ModTime().UnixNano())
+		}
+	}
+	return true
 }
 
 // writeFileVersions writes the path and the version of each of an input's files. It returns false if the input could

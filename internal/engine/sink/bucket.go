@@ -87,7 +87,7 @@ func (f *bucketFolder) Check(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if first := f.firstPathElement(o.Key); !f.isOwnStagingFolder(first) {
+		if first := f.firstPathElement(o.Key); !f.isOwnStagingFolder(first) && !isAdoptionMarker(first) {
 			return f.notEmptyError(first)
 		}
 	}

@@ -54,21 +54,20 @@ func (c *bucketCommit) applyAndCleanUp(ctx context.Context) error {
 		}
 	}
 
-	// Ignore errors about the handover receipt: it can't be copied once the commit's own job has cleaned up.
-	receipt := c.handoverReceiptName(c.list)
-	if receipt != "" && c.leavesHandoverReceipt {
-		_ = c.copyToFinalName(ctx, &workpb.OutputFile{Aside: emptyObjectName, Name: receipt})
+	// Ignore errors about the receipt: it can't be copied once the commit's own job has cleaned up.
+	if c.receiptToLeave != "" {
+		_ = c.copyToFinalName(ctx, &workpb.OutputFile{Aside: emptyObjectName, Name: c.receiptToLeave})
 	}
 	if err := c.removeStaging(ctx); err != nil { // don't fail the commit: the cleanup at the job's end tries again
 		err = errors.Join(err, c.truncateIntent(ctx))
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", c.commitName, "error", err)
 	}
-	if receipt != "" && !c.isResumedCommit {
+	if receipt := c.handoverReceiptName(c.list); receipt != "" && !c.isResumedCommit {
 		if _, err := c.bucket.Stat(ctx, c.keyPrefix+receipt); err == nil {
-			_ = c.bucket.Delete(ctx, c.keyPrefix+receipt)
+			_ = c.removeFile(ctx, receipt)
 		}
 	}
-	return nil
+	return c.reclaimCommit(ctx, c)
 }
 
 // verifyCommitList calls verifyAddsAndRemovals. It also refuses a list that names an object outside the folder, or that

@@ -73,7 +73,7 @@ func (f *DiskFolder) Check(ctx context.Context) error {
 	}
 	for _, entry := range entries {
 		// Accept the staging folder's name, with or without a suffix that begins with a dot.
-		if !strings.HasPrefix(entry.Name()+".", f.stagingFolderName()+".") {
+		if !strings.HasPrefix(entry.Name()+".", f.stagingFolderName()+".") && !isAdoptionMarker(entry.Name()) {
 			return f.notEmptyError(entry.Name())
 		}
 	}

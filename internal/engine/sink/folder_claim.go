@@ -105,7 +105,7 @@ func (l *folderLayout) tryDecideCommit(
 	}
 	decide, release, err := folder.createClaim(ctx, claim)
 	if err != nil {
-		return nil, fmt.Errorf("prepare the commit: %w", err)
+		return nil, l.claimError(err)
 	}
 	defer release()
 
@@ -124,9 +124,17 @@ func (l *folderLayout) tryDecideCommit(
 		return nil, err
 	}
 	if err := decide(intent); err != nil {
-		return nil, fmt.Errorf("prepare the commit: %w", err)
+		return nil, l.claimError(err)
 	}
 	return list, nil
+}
+
+// claimError returns the failure for a claim that can't be stored.
+func (l *folderLayout) claimError(err error) error {
+	if errors.Is(err, fs.ErrNotExist) { // the staging folder is gone
+		return l.commitUndoneError()
+	}
+	return fmt.Errorf("prepare the commit: %w", err)
 }
 
 // chooseCommitList performs steps 2 and 3. If another try has already decided the commit, it returns that try's list.

@@ -200,6 +200,11 @@ func TestConcurrentCommits_EqualSerialOrder(t *testing.T) {
 						}
 
 						after := race(t, racingFolders[store](t, old...), random, jobs)
+						for _, j := range jobs {
+							if j.err != nil && strings.Contains(j.err.Error(), "prepare the commit") {
+								t.Errorf("seed %d: job %s fails with the raw error %v", seed, j.id, j.err)
+							}
+						}
 						succeeded := slices.DeleteFunc(slices.Clone(jobs), func(j *racingJob) bool { return j.err != nil })
 						if len(succeeded) == 0 || mix.allSucceed && len(succeeded) < len(jobs) || !equalsSerialOrder(before, after, succeeded) {
 							for _, j := range jobs {

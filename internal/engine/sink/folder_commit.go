@@ -52,31 +52,30 @@ func (f *DiskFolder) applyAndCleanUp(ctx context.Context, list *workpb.CommitLis
 		return err
 	}
 
-	// A handover receipt is prepared before the commit point, and placed after it. Ignore errors in both steps: they
+	// A receipt for the job is prepared before the commit point, and placed after it. Ignore errors in both steps: they
 	// mean that the commit's own job has got there first, and needs no receipt.
-	receipt, inside := f.handoverReceiptName(list), f.stagingPathOf(f.commitName)
-	leavesReceipt := receipt != "" && f.leavesHandoverReceipt
-	if leavesReceipt {
+	receipt, inside := f.receiptToLeave, f.stagingPathOf(f.commitName)
+	if receipt != "" {
 		_ = f.placeEmptyFile(inside, inside, receipt)
 	}
 	hasSealed, err := f.sealStaging()
 	if err != nil {
 		return fmt.Errorf("end the commit: %w", err)
 	}
-	if leavesReceipt {
+	if receipt != "" {
 		_ = f.fsys.Rename(filepath.Join(inside+sealedDirSuffix, receipt), filepath.Join(f.path, receipt))
 	}
 	if !hasSealed && f.wasUndone(list) {
-		return processor.Fatal("another job has undone or replaced the commit to %s: run this job again", f.path)
+		return f.commitUndoneError()
 	}
 
 	if err := f.Discard(ctx); err != nil { // don't fail the commit: the cleanup at the job's end tries again
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.commitName, "error", err)
 	}
-	if receipt != "" && !f.isResumedCommit {
-		_ = f.fsys.Remove(filepath.Join(f.path, receipt))
+	if receipt := f.handoverReceiptName(list); receipt != "" && !f.isResumedCommit {
+		_ = f.removeFile(ctx, receipt)
 	}
-	return nil
+	return f.reclaimCommit(ctx, f)
 }
 
 // applyChanges performs the whole commit except for the cleanup. If a file is missing, it assumes that an earlier or

@@ -85,9 +85,15 @@ func (l *folderLayout) finishCommitsOf(ctx context.Context, folder commitFinishe
 	return finished, nil
 }
 
-// needsHandoverReceipt reports whether this job must leave a handover receipt when it finishes another job's commit.
-func (l *folderLayout) needsHandoverReceipt() bool {
-	return l.mode.removesOldFiles() || l.mayAdoptCommit
+// chooseReceipt returns the receipt that this job must leave when it finishes another job's commit, or "" if none.
+func (l *folderLayout) chooseReceipt(commit *folderLayout, list *workpb.CommitList) string {
+	switch {
+	case l.mode.removesOldFiles():
+		return commit.handoverReceiptName(list)
+	case l.mayAdoptCommit:
+		return commit.appendReceiptName()
+	}
+	return ""
 }
 
 // handoverReceiptName returns the name of an empty file that shows a job that another job has finished its commit. A
@@ -145,9 +151,9 @@ func (f *DiskFolder) finishCommit(ctx context.Context, job string) (*FinishedCom
 		return nil, f.forgedCommitError(found)
 	}
 
-	commit.leavesHandoverReceipt = f.needsHandoverReceipt()
+	commit.receiptToLeave = f.chooseReceipt(&commit.folderLayout, list)
 	if err := commit.applyAndCleanUp(ctx, list); err == nil {
-		return commit.asFinishedCommit(list), nil
+		return commit.asFinishedCommit(), nil
 	} else if ctx.Err() != nil {
 		return nil, err
 	}
@@ -171,7 +177,7 @@ func (f *bucketFolder) finishCommit(ctx context.Context, job string) (*FinishedC
 		return nil, nil
 	}
 
-	commit.leavesHandoverReceipt = f.needsHandoverReceipt()
+	commit.receiptToLeave = f.chooseReceipt(&commit.folderLayout, commit.list)
 	err = commit.applyAndCleanUp(ctx)
 	if isPermanent := errors.Is(err, fs.ErrNotExist) || errors.As(err, new(*processor.Failure)); isPermanent {
 		return nil, other.Discard(ctx)
@@ -179,5 +185,5 @@ func (f *bucketFolder) finishCommit(ctx context.Context, job string) (*FinishedC
 	if err != nil {
 		return nil, err
 	}
-	return commit.asFinishedCommit(commit.list), nil
+	return commit.asFinishedCommit(), nil
 }

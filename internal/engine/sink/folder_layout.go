@@ -25,6 +25,7 @@ import (
 //	part-JOB-00000.csv   a numbered file; with a name pattern, files are named after their items instead
 //	_SUCCESS             the success mark, which shows that a commit has ended with a complete result
 //	_SUCCESS-JOB         a receipt, which identifies a commit whose files can't; see commitReceiptName
+//	_SUCCESS-append-…    an append receipt or an adoption marker; see folder_repeat.go
 //
 // It may also contain the staging folders of running jobs, and the markers of bookmarks (folder_markers.go).
 
@@ -82,8 +83,8 @@ type folderLayout struct {
 
 	// isResumedCommit is true if the layout was restored from a commitIntent, so that the commit is already decided.
 	isResumedCommit bool
-	// leavesHandoverReceipt is set in a resumed commit that must leave its handoverReceiptName.
-	leavesHandoverReceipt bool
+	// receiptToLeave is the empty file that a resumed commit leaves for its job, if any; see chooseReceipt.
+	receiptToLeave string
 	// mayAdoptCommit is set while a repeatable append is first planned; see folder_repeat.go.
 	mayAdoptCommit bool
 	// stagingMarkerSuffix ends the staging marker of a job without a bookmark.
@@ -253,6 +254,11 @@ func (l *folderLayout) notEmptyError(entry string) error {
 		entry += ", the files of a job that still runs or can be retried"
 	}
 	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputNotEmpty.New("folder", l.path, "held", entry))
+}
+
+// commitUndoneError returns the failure for a commit whose staging folder another job has taken away.
+func (l *folderLayout) commitUndoneError() error {
+	return processor.Fatal("another job has undone or replaced the commit to %s: run this job again", l.path)
 }
 
 // nameTakenError returns the failure for an existing entry that the job may not replace.

@@ -49,7 +49,7 @@ func (l *folderLayout) writeModeAllowsRemoval(name string, isInNewPartition func
 	}
 	switch l.mode {
 	case modeRequireEmpty:
-		return name == SuccessFileName || strings.HasPrefix(name, l.stagingFolderName()+".")
+		return name == SuccessFileName || strings.HasPrefix(name, l.stagingFolderName()+".") || isAdoptionMarker(name)
 	case modeOverwritePartitions:
 		return name == SuccessFileName || isInNewPartition(name)
 	}

@@ -73,12 +73,14 @@ type OutputFolder interface {
 	// names.
 	FindMissingParts(ctx context.Context, runs []*workpb.BookmarkRun) ([]string, error)
 	// FinishCommits finishes any unfinished commits that have already begun to change the folder, and returns them. It
-	// returns none if this job will replace their results. The caller must pass each of them to EndHandover.
+	// returns none if this job will replace their results. A caller that goes on must pass them to EndHandover.
 	FinishCommits(ctx context.Context) ([]FinishedCommit, error)
-	// EndHandover removes the handover receipt of a finished commit, if it has one. If wantsCommit is set, it first waits
-	// some seconds for a sign of life from the commit's job. It returns true if there was none, in which case the caller
-	// may count the commit as its own. See folder_repeat.go.
-	EndHandover(ctx context.Context, c FinishedCommit, wantsCommit bool) bool
+	// EndHandover removes the receipts that FinishCommits has left, after which no job can adopt those commits.
+	EndHandover(ctx context.Context, commits []FinishedCommit)
+	// AdoptCommit makes a finished commit of an interrupted job with the given digest count as this job's own. It first
+	// waits some seconds for a sign of life from that job. It returns the commit's name, or "" if there is none to
+	// adopt. See folder_repeat.go.
+	AdoptCommit(ctx context.Context, digest string) (string, error)
 	// SetAppendDigest makes CreateStaging record a digest of the job's steps and input, of at most 32 characters.
 	SetAppendDigest(digest string)
 	// CheckInputsPreserved fails if the commit could remove an input file.

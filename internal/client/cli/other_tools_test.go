@@ -30,7 +30,6 @@ ranged(9, 4, -3).to_parquet("down.parquet")
 pandas.DataFrame({"id": [1, 5, 6], "v": [1, 2, 3]}).set_index("id").to_parquet("stored.parquet")
 ranged(0, 60000, 2).to_parquet("large.parquet", row_group_size=7000)
 table = a.Table.from_pandas(ranged(101, 104, 1))
-p.write_table(table.slice(1), "sliced.parquet")
 for name, new in ("file.arrow", a.ipc.new_file), ("stream.arrow", a.ipc.new_stream):
     with new(name, table.schema) as out: out.write_table(table, 2)
 pandas.DataFrame({"v": [1]}).to_parquet("plain.parquet")`)
@@ -40,7 +39,6 @@ pandas.DataFrame({"v": [1]}).to_parquet("plain.parquet")`)
 		"'FROM input' pandas.parquet": rows,
 		"'FROM input' file.arrow":     rows,
 		"'FROM input' stream.arrow":   rows,
-		"'FROM input' sliced.parquet": "v\n2\n3\n",
 		"'FROM input' plain.parquet":  "v\n1\n",
 
 		"'SELECT id FROM input' stored.parquet down.parquet":                                 "id\n1\n5\n6\n9\n6\n",
@@ -48,6 +46,38 @@ pandas.DataFrame({"v": [1]}).to_parquet("plain.parquet")`)
 		"'SELECT sum(v) n FROM input' stored.parquet down.parquet":                           "n\n9\n",
 		"'SELECT count(*) n FROM input WHERE id = 2 * v - 2' large.parquet --batch 9000":     "n\n30000\n",
 		`"SELECT t.id FROM input JOIN 'down.parquet' t USING (v) ORDER BY 1" stored.parquet`: "id\n6\n9\n",
+	} {
+		w.want(w.runLine("run -q "+args), 0, want)
+	}
+}
+
+func TestPandas_LostRangeIndexFailsOnlyJobsThatReadIt(t *testing.T) {
+	w := newPythonWorkspace(t, fileContents{"k.csv": "id,v\n7,1\n"}, "pandas", "pyarrow")
+	w.runPythonScript(`
+frame = pandas.DataFrame({"v": [1, 2, 3], "g": [0, 0, 1]}, index=pandas.RangeIndex(101, 104, name="id"))
+frame.to_parquet("part", partition_cols=["g"])
+frame.to_parquet("whole.parquet")
+frame.reset_index().to_parquet("reset", partition_cols=["g"])
+table = a.Table.from_pandas(frame)
+p.write_table(table.slice(1), "sliced.parquet")
+p.write_table(table.slice(0, 0), "empty.parquet")
+with a.ipc.new_file("sliced.arrow", table.schema) as out: out.write_table(table.slice(1))`)
+
+	for _, args := range []string{
+		"'FROM input' part", "'FROM input' sliced.arrow", "'SELECT v FROM input WHERE id > 101' part",
+		"'SELECT sum(id) FROM input' whole.parquet sliced.parquet", "--command cat part",
+		`"SELECT t.id FROM input JOIN 'sliced.parquet' t USING (v)" k.csv`, `"FROM 'sliced.parquet'"`,
+	} {
+		w.want(w.runLine("run -q "+args), 1, "", `column "id"`, "reset_index()")
+	}
+	for args, want := range map[string]string{
+		"'SELECT v, g FROM input ORDER BY v' part":                    "v,g\n1,0\n2,0\n3,1\n",
+		"'SELECT * EXCLUDE (id) FROM input' sliced.arrow":             "v,g\n2,0\n3,1\n",
+		"'SELECT count(*) n FROM input' part":                         "n\n3\n",
+		"'SELECT sum(id) n FROM input' reset":                         "n\n306\n",
+		"'SELECT sum(id) n FROM input' whole.parquet empty.parquet":   "n\n306\n",
+		`"SELECT input.id, g FROM input JOIN 'part' USING (v)" k.csv`: "id,g\n7,0\n",
+		"--command 'basename {}' sliced.parquet":                      "sliced.parquet\n",
 	} {
 		w.want(w.runLine("run -q "+args), 0, want)
 	}
@@ -112,7 +142,7 @@ func TestSpark_ReadsOnlyCommittedFilesOfStream(t *testing.T) {
 		sum + "s":                       "n\n3\n",
 		sum + "s/k=1":                   "n\n1\n",
 		sum + "'s/*/*.csv'":             "n\n3\n",
-		sum + "s/k=1/part-1.csv":        "n\n10\n",
+		sum + "s/k=1/part-0.csv":        "n\n1\n",
 		sum + "s --incremental --key k": "n\n3\n",
 		`run -q "SELECT sum(n) n FROM input, 's/*/*.csv'" plain`: "n\n3\n",
 		"run -q 'SELECT n FROM input' s/k=1 --follow --dry-run":  "n\n1\n",
@@ -121,6 +151,7 @@ func TestSpark_ReadsOnlyCommittedFilesOfStream(t *testing.T) {
 	}
 	w.runAndWantNoNote(sum+"s", note.SkippedHidden)
 	w.want(w.runLine(sum+"s/k=1/part-0.csv s/k=1/part-1.csv"), 1, "", "part-1.csv", "has not committed it")
+	w.want(w.runLine(sum+"s/k=1/part-1.csv"), 1, "", "has not committed it", "copy it")
 
 	w.writeFile("s/_spark_metadata/3", "v1"+entry("k=1/part-1.csv", "add"))
 	w.want(w.runLine(sum+"s --incremental --key k"), 0, "n\n13\n")

@@ -91,6 +91,9 @@ func (b *stageBuilder) addNode(ctx context.Context, n *jobNode, next *pb.Stage) 
 	b.node = n
 	b.inputNode = in
 	b.nextUserStage = next
+	if err := b.checkUserCodeReadsNoLostIndex(ctx); err != nil {
+		return err
+	}
 	b.pruneContentForUserCode(n.stage)
 	if err := b.decodeSchemaMessages(ctx, n.stage); err != nil {
 		return err

@@ -65,6 +65,9 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 	b.trackJoinReordering(split.Traits)
 	b.mayAddRows = b.mayAddRows || split.Kind != sqlsplit.PerBatch || split.ReadsBatchTable
 
+	if err := b.checkQueryReadsNoLostIndex(ctx, query, split); err != nil {
+		return err
+	}
 	if err := b.narrowQueryInputs(ctx, query, split); err != nil {
 		return err
 	}

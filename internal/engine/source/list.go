@@ -132,11 +132,9 @@ func listFilesOnce(ctx context.Context, src *pb.Source, o Options, commits *comm
 	// rather than a folder or a pattern. A file is listed again only if both mentions are explicit.
 	var list []*workpb.Fragment
 	isExplicitByPath := map[string]bool{}
-	namesOnlyOneFile := false
 	add := func(path string, isFile bool, f *workpb.Fragment) {
-		namesOnlyOneFile = isFile && len(src.GetFiles()) == 1
 		wasExplicit, known := isExplicitByPath[path]
-		if len(src.GetFiles()) > 1 { // with a single path or pattern, no file can occur twice
+		if isFile || len(src.GetFiles()) > 1 { // in a single folder or pattern, no file can occur twice
 			isExplicitByPath[path] = wasExplicit || isFile
 		}
 		if !known || wasExplicit && isFile {
@@ -181,11 +179,9 @@ func listFilesOnce(ctx context.Context, src *pb.Source, o Options, commits *comm
 		}
 	}
 
-	if !namesOnlyOneFile {
-		list, err = o.dropUncommittedSparkFiles(ctx, list, isExplicitByPath)
-		if err != nil {
-			return nil, err
-		}
+	list, err = o.dropUncommittedSparkFiles(ctx, list, isExplicitByPath)
+	if err != nil {
+		return nil, err
 	}
 
 	if err := o.checkFileCountLimit(list); err != nil {

@@ -33,7 +33,7 @@ var sparkStreamOutputFormat = lakeFormat{displayName: "the output of a Spark str
 var sparkPartFileRegexp = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`/part-[0-9]{5,}-[0-9a-f]{8}-[^/]*$`) })
 
 // dropUncommittedSparkFiles returns a listing without the files that a Spark stream has written but not committed. If the
-// source names such a file among others, as a shell's expansion of a pattern does, the file can be neither read nor ignored,
+// source names such a file, as a shell's expansion of a pattern does, the file can be neither read nor ignored,
 // and the result is an error.
 func (o Options) dropUncommittedSparkFiles(
 	ctx context.Context, list []*workpb.Fragment, isExplicitByPath map[string]bool,
@@ -54,7 +54,8 @@ func (o Options) dropUncommittedSparkFiles(
 		for _, f := range list {
 			if isExplicitByPath[f.GetPath()] && isUncommitted(f) {
 				return nil, InputErrorf("%s: is in the output of a Spark stream, which has not committed it: "+
-					"specify the folder or a quoted pattern, so that only committed files are read", location.Redacted(f.GetPath()))
+					"specify the folder or a quoted pattern, so that only committed files are read; "+
+					"to read this file anyway, copy it out of the folder", location.Redacted(f.GetPath()))
 			}
 		}
 

@@ -15,6 +15,9 @@ import (
 // If the values of an index are evenly spaced, as they often are after set_index("id"), pandas stores no column for it,
 // but only its start and step in the file's metadata. This file restores such an index as the last column, which is
 // where pandas stores other indexes. An index without a name is left out, because it usually just numbers the rows.
+//
+// The metadata survives if a frame is filtered or partitioned, and the range then doesn't say which value belongs to
+// which row. Such an index is lost. It still becomes a column, so that the planner can refuse a job that reads it.
 
 // pandasMetadataKey is the key of pandas' metadata in a Parquet or Arrow file.
 const pandasMetadataKey = "pandas"
@@ -40,12 +43,13 @@ func parseRangeIndex(metadata string) *rangeIndex {
 	return nil
 }
 
-// isMissingFrom reports whether an index, which may be nil, should be added to a file with the given columns and rows.
-// The metadata survives if a table is filtered or partitioned, so pandas too ignores a range of another length.
-func (x *rangeIndex) isMissingFrom(columns []*workpb.Column, rows int64) bool {
-	if x == nil || columnIndex(columns, x.Name) >= 0 {
-		return false
-	}
+// isMissingFrom reports whether a file with the given columns lacks the index, which may be nil.
+func (x *rangeIndex) isMissingFrom(columns []*workpb.Column) bool {
+	return x != nil && columnIndex(columns, x.Name) < 0
+}
+
+// hasLength reports whether the range has exactly one value for each of a file's rows.
+func (x *rangeIndex) hasLength(rows int64) bool {
 	length := (x.Stop - x.Start) / x.Step
 	if x.Start+length*x.Step != x.Stop {
 		length++
@@ -56,12 +60,17 @@ func (x *rangeIndex) isMissingFrom(columns []*workpb.Column, rows int64) bool {
 // withRangeIndexColumn returns the shared FileSchema of file i, given the one for its stored columns.
 func (s *sniffer) withRangeIndexColumn(i int, stored *FileSchema) *FileSchema {
 	index := s.fileTraits[i].rangeIndex
-	if !index.isMissingFrom(stored.Columns, s.fragments[i].GetRecords()) {
+	rows := s.fragments[i].GetRecords()
+	if !index.isMissingFrom(stored.Columns) || rows == 0 && !index.hasLength(0) {
 		return stored
 	}
+
 	extended := *stored
+	if !index.hasLength(rows) {
+		extended.LostIndexColumn = index.Name
+	}
 	extended.Columns = append(slices.Clip(stored.Columns), &workpb.Column{Name: index.Name, Type: "BIGINT", RangeIndex: true})
-	shared, _ := s.schemaCache.LoadOrStore(fmt.Sprintf("%p %s", stored, index.Name), &extended)
+	shared, _ := s.schemaCache.LoadOrStore(fmt.Sprintf("%p %t %s", stored, index.hasLength(rows), index.Name), &extended)
 	return shared.(*FileSchema)
 }
 
@@ -85,7 +94,7 @@ func rangeIndexInSchema(schema *arrow.Schema) *rangeIndex {
 // addTo returns a batch with the index as a column, if the batch's file lacks it. The index may be nil. The batch begins
 // at the row first, in a file of fileRows rows.
 func (x *rangeIndex) addTo(b arrow.RecordBatch, first, fileRows int64) arrow.RecordBatch {
-	if x == nil || !x.isMissingFrom(toDuckDBColumns(b.Schema()), fileRows) {
+	if x == nil || !x.hasLength(fileRows) || !x.isMissingFrom(toDuckDBColumns(b.Schema())) {
 		return b
 	}
 	values := array.NewInt64Builder(memory.DefaultAllocator)

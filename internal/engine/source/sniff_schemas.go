@@ -44,6 +44,8 @@ type FileSchema struct {
 	EmptyParquetFile []byte
 	// Columns have DuckDB's types.
 	Columns []*workpb.Column
+	// LostIndexColumn names the column, if any, that stands for a pandas index whose values the files don't determine.
+	LostIndexColumn string
 	// MatchesDuckDBSchema is true if DuckDB is known to read the Parquet columns with the same names and types as in
 	// Columns.
 	MatchesDuckDBSchema bool

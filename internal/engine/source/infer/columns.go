@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/contract/formats"
@@ -132,6 +133,18 @@ func (in *Input) unifyFileSchemas(ctx context.Context) error {
 		}
 	}
 	return err
+}
+
+// CheckLostIndexUnread fails if the job reads a pandas index whose values are lost in some of the input's files.
+func (in *Input) CheckLostIndexUnread(isRead func(column string) bool) error {
+	for _, schema := range in.sniffResult.FileSchemas {
+		if name := schema.LostIndexColumn; name != "" && isRead(name) {
+			return processor.Fatal("%s: the values of the column %q are unknown, because pandas has stored this index only as a range "+
+				"that doesn't match the file's rows, as happens with partition_cols: call reset_index() before you write the data, "+
+				"or select only the other columns in a query", location.Redacted(schema.FirstFilePath), name)
+		}
+	}
+	return nil
 }
 
 // adjustTypeToAvoidRounding adapts a unified column to the type that it has in some files, because the common type that

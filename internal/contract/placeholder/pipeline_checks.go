@@ -17,12 +17,14 @@ const (
 	// may exit with any status (Python uses 1 or 120), so the check examines the pipe instead. As long as the check holds
 	// the pipe open, a reader can't reach the end of its input, so a reader that is gone has stopped by its own choice.
 	//
-	// The pause gives a reader such as head the time to finish with the data that it has received. Then the check looks
-	// for a process whose standard input is the pipe. If /proc shows none, a write settles the question. That write comes
-	// last because a reader that is hidden from /proc would receive the byte, although the invocation then fails anyway.
-	exitIfReaderStopped = `trap : PIPE; set +efx; _millrace_reader=; if [ $_millrace_status != 141 ]; then sleep 0.1 2>/dev/null; ` +
-		`for _millrace_fd in /proc/[0-9]*/fd/0; do [ $_millrace_fd -ef /dev/fd/1 ] && _millrace_reader=1; done; fi; ` +
-		`[ $_millrace_reader ] || printf %%1s 2>/dev/null || exit %s; `
+	// The check looks for a process whose standard input is the pipe. If there is one, it looks again after a pause,
+	// which gives a reader such as head the time to finish with the data that it has received. If /proc shows none, a
+	// write settles the question. That write comes last because a reader that is hidden from /proc would receive the
+	// byte, although the invocation then fails anyway.
+	exitIfReaderStopped = `trap : PIPE; set +efx; for _millrace_pause in 0.1 0; do _millrace_reader=; [ $_millrace_status = 141 ] || ` +
+		`for _millrace_fd in /proc/[0-9]*/fd/0; do [ $_millrace_fd -ef /dev/fd/1 ] && _millrace_reader=1; done; ` +
+		`[ $_millrace_reader ] || break; sleep $_millrace_pause 2>/dev/null; done; ` +
+		`[ $_millrace_reader ] || [ -f /dev/fd/1 ] || printf %%1s 2>/dev/null || exit %s; `
 
 	// reportFailure kills the script if a program such as sudo has closed the descriptor, or the script has reused it.
 	reportFailure = `[ -p /dev/fd/%[1]d ] && echo $_millrace_status %[2]s >&%[1]d || ` +
@@ -41,14 +43,18 @@ func (f *pipelineFinder) writerCheck(stmt *syntax.Stmt, okStatuses []uint32, kee
 	return check + fmt.Sprintf(exitIfReaderStopped, harmless) + f.report(stmt)
 }
 
-// lastProgramCheck returns the check for the last program of a pipeline, which keeps its status.
-func (f *pipelineFinder) lastProgramCheck(stmt *syntax.Stmt) string {
-	return "_millrace_status=$?; " + exitOnStatuses(slices.Concat(f.harmlessStatuses(stmt), f.okStatuses), "$_millrace_status") + f.report(stmt)
+// programCheck returns the check for a program that must keep its status, such as the last one of a pipeline.
+func (f *pipelineFinder) programCheck(stmt *syntax.Stmt, mayBePiped bool) string {
+	check := "_millrace_status=$?; " + exitOnStatuses(slices.Concat(f.harmlessStatuses(stmt), f.okStatuses), "$_millrace_status")
+	if mayBePiped {
+		check += fmt.Sprintf(exitIfReaderStopped, "$_millrace_status")
+	}
+	return check + f.report(stmt)
 }
 
 func (f *pipelineFinder) harmlessStatuses(stmt *syntax.Stmt) []uint32 {
 	if f.answersWithStatusOne(stmt.Cmd, nil) {
-		return []uint32{0, 1}
+		return []uint32{0, 1, 123} // xargs turns the status 1 into 123
 	}
 	return []uint32{0}
 }

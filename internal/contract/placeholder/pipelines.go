@@ -2,6 +2,7 @@ package placeholder
 
 import (
 	"cmp"
+	"maps"
 	"path"
 	"slices"
 	"strconv"
@@ -96,6 +97,7 @@ type pipelineContext struct {
 	endsScript  bool // the status becomes that of the script
 	mayBePiped  bool // the output may go to a program that stops reading
 	keepsStatus bool // the user has asked for pipefail, which must see the real statuses
+	isExcused   bool // the status becomes that of a pipeline's group or loop, whose status 1 is taken for grep's
 }
 
 // pipelineFinder collects the insertions for one script.
@@ -104,14 +106,14 @@ type pipelineFinder struct {
 	shell      string
 	okStatuses []uint32
 	functions  map[string]*syntax.Stmt
-	// testedFunctions lists the functions whose status the script tests in at least one place.
-	testedFunctions map[string]bool
-	insertions      []insertion
+	// uses describes, for each function, what the script does with its status in at least one place.
+	uses       map[string]pipelineContext
+	insertions []insertion
 }
 
 // findPipelineChecks returns the insertions for a script, in order. It returns none if the script doesn't parse.
 func findPipelineChecks(script, shell string, okStatuses []uint32, context pipelineContext) []insertion {
-	if !strings.Contains(script, "|") {
+	if !strings.Contains(script, "|") && !context.isExcused {
 		return nil
 	}
 	// Try the shell's own dialect first, because `time` is a keyword in bash but a program in dash.
@@ -125,18 +127,29 @@ func findPipelineChecks(script, shell string, okStatuses []uint32, context pipel
 
 	f := &pipelineFinder{
 		script: script, shell: shell, okStatuses: okStatuses,
-		functions: map[string]*syntax.Stmt{}, testedFunctions: map[string]bool{},
+		functions: map[string]*syntax.Stmt{}, uses: map[string]pipelineContext{},
 	}
 	for node := range syntax.Preorder(file) {
-		if function, ok := node.(*syntax.FuncDecl); ok && function.Name != nil {
-			f.functions[function.Name.Value] = function.Body
+		switch n := node.(type) {
+		case *syntax.FuncDecl:
+			if n.Name != nil {
+				f.functions[n.Name.Value] = n.Body
+			}
+		case *syntax.CallExpr:
+			setsOptions := len(n.Args) > 0 && slices.Contains([]string{"set", "shopt", "setopt"}, n.Args[0].Lit())
+			if setsOptions && slices.ContainsFunc(unquotedTexts(f.unquoteWords(n)), mentionsPipefail) {
+				context.keepsStatus = true
+			}
+		case *syntax.BinaryCmd:
+			if _, isTimed := n.Y.Cmd.(*syntax.TimeClause); isTimed && isPipe(n) && shellName(shell) == "bash" {
+				return f.findWithEscapedWord(int(n.Y.Cmd.Pos().Offset()), context)
+			}
 		}
 	}
 
 	// A function is defined before the call that tests it, so repeat the search until it finds no further such call.
-	context.keepsStatus = context.keepsStatus || mentionsPipefail(script)
-	for known := -1; known < len(f.testedFunctions); {
-		known = len(f.testedFunctions)
+	for known := map[string]pipelineContext(nil); known == nil || !maps.Equal(known, f.uses); {
+		known = maps.Clone(f.uses)
 		f.insertions = nil
 		f.visitList(file.Stmts, context)
 	}
@@ -144,18 +157,41 @@ func findPipelineChecks(script, shell string, okStatuses []uint32, context pipel
 	return f.insertions
 }
 
+// findWithEscapedWord is findPipelineChecks with a backslash before the word at an offset. After a pipe, bash takes
+// `time` for a program, but the parser takes it for the keyword, and so would bash inside the check's subshell.
+func (f *pipelineFinder) findWithEscapedWord(offset int, context pipelineContext) []insertion {
+	found := findPipelineChecks(f.script[:offset]+`\`+f.script[offset:], f.shell, f.okStatuses, context)
+	later := 0
+	for i := range found {
+		if found[i].offset > offset {
+			found[i].offset--
+		} else {
+			later++
+		}
+	}
+	return slices.Insert(found, later, insertion{offset, `\`})
+}
+
 // visitList visits commands that run one after another.
 func (f *pipelineFinder) visitList(list []*syntax.Stmt, context pipelineContext) {
 	for i, stmt := range list {
 		own := context
-		if i+1 < len(list) {
+		if i+1 < len(list) && !f.passesStatusOn(list[i+1]) {
 			own.isTested = own.isTested || readsPreviousStatus(list[i+1])
 			own.endsScript = false
 			own.guardsNext = false
+			own.isExcused = false
 		}
 		f.visit(stmt, own)
 	}
 }
+
+// passesStatusOn reports whether a command is `exit $?` or `return $?`, which doesn't handle a failure.
+func (f *pipelineFinder) passesStatusOn(stmt *syntax.Stmt) bool {
+	return stmt.Cmd != nil && passesStatusOnPattern().MatchString(f.script[stmt.Cmd.Pos().Offset():])
+}
+
+var passesStatusOnPattern = lazyPattern(`^(exit|return)[ \t]+"?\$(\?|\{\?\})`)
 
 // readsPreviousStatus reports whether a command uses $? or PIPESTATUS before it runs anything that changes them.
 func readsPreviousStatus(stmt *syntax.Stmt) bool {
@@ -174,8 +210,12 @@ func readsPreviousStatus(stmt *syntax.Stmt) bool {
 
 func (f *pipelineFinder) visit(stmt *syntax.Stmt, context pipelineContext) {
 	context.isTested = context.isTested || stmt.Negated
-	// A background pipeline is known by the PID of its last program, which must therefore stay as it is.
-	context.guardsNext = context.guardsNext || stmt.Background
+	if stmt.Background {
+		// A script that uses $! knows a pipeline by the PID of its last program, which must therefore stay as it is.
+		context.guardsNext = strings.Contains(f.script, "$!") || strings.Contains(f.script, "${!}")
+		context.endsScript = false
+		context.isExcused = false
+	}
 	tested := context
 	tested.isTested = true
 	for _, redirect := range stmt.Redirs {
@@ -204,10 +244,19 @@ func (f *pipelineFinder) visit(stmt *syntax.Stmt, context pipelineContext) {
 		f.visitChildren(c.Loop, context)
 		f.visitList(c.Do, context)
 	case *syntax.FuncDecl:
-		isTested := c.Name != nil && f.testedFunctions[c.Name.Value]
-		f.visit(c.Body, pipelineContext{isTested: isTested, mayBePiped: true, keepsStatus: context.keepsStatus})
+		var use pipelineContext
+		if c.Name != nil {
+			use = f.uses[c.Name.Value]
+		}
+		use.mayBePiped = true
+		use.keepsStatus = context.keepsStatus
+		f.visit(c.Body, use)
 	case *syntax.CallExpr:
 		f.visitCall(c, context)
+		// In `{ zcat a.gz && grep x b; } | wc -l`, the group's check can't tell the status of zcat from that of grep.
+		if context.isExcused && !context.isTested && f.isExternalProgram(stmt) && !f.answersWithStatusOne(c, nil) {
+			f.wrap(stmt, endOfLine(stmt), f.programCheck(stmt, context.mayBePiped))
+		}
 	default:
 		f.visitChildren(c, context)
 	}
@@ -247,12 +296,17 @@ func (f *pipelineFinder) visitCall(call *syntax.CallExpr, context pipelineContex
 
 	f.visitChildren(call, context)
 	words := f.unquoteWords(call)
-	if context.isTested && f.functions[words[0].text] != nil {
-		f.testedFunctions[words[0].text] = true
+	if name := words[0].text; f.functions[name] != nil {
+		use := f.uses[name]
+		use.isTested = use.isTested || context.isTested
+		use.guardsNext = use.guardsNext || context.guardsNext
+		use.isExcused = use.isExcused || context.isExcused
+		f.uses[name] = use
 	}
 	if at, shell := findScript(unquotedTexts(words)); at > 0 && !context.isTested {
 		inner := pipelineContext{
-			endsScript: true, mayBePiped: context.mayBePiped, keepsStatus: slices.ContainsFunc(unquotedTexts(words[:at]), mentionsPipefail),
+			endsScript: true, mayBePiped: context.mayBePiped, isExcused: context.isExcused,
+			keepsStatus: slices.ContainsFunc(unquotedTexts(words[:at]), mentionsPipefail),
 		}
 		f.insertions = append(f.insertions, words[at].quoteInsertions(findPipelineChecks(words[at].text, shell, f.okStatuses, inner))...)
 	}
@@ -289,19 +343,25 @@ func (f *pipelineFinder) visitPipeline(pipeline *syntax.BinaryCmd, context pipel
 			pipe = inner
 			writer = inner.Y
 		}
-		f.visit(writer, pipelineContext{isTested: context.isTested, mayBePiped: true, keepsStatus: context.keepsStatus})
+		f.visit(writer, pipelineContext{
+			isTested: context.isTested, mayBePiped: true, keepsStatus: context.keepsStatus,
+			isExcused: f.answersWithStatusOne(writer.Cmd, nil),
+		})
 		if !context.isTested {
 			f.wrap(writer, end, f.writerCheck(writer, okStatuses, context.keepsStatus))
 		}
 	}
 
-	// The last program needs a check only if the script would discard its status, as in `a | b; c`. Builtins and loops
+	// The last program needs a check only if the script may discard its status, as in `a | b; c`. Builtins and loops
 	// are left alone, because some shells run them in the main process, so that they can set variables.
 	last := pipeline.Y
+	needsCheck := !context.isTested && !context.guardsNext && !context.endsScript && f.isExternalProgram(last)
+	if needsCheck { // one check is enough, unless the program is a shell that also runs grep
+		context.isExcused = context.isExcused && f.answersWithStatusOne(last.Cmd, nil)
+	}
 	f.visit(last, context)
-	isDiscarded := !context.isTested && !context.guardsNext && !context.endsScript && !context.mayBePiped
-	if isDiscarded && f.isExternalProgram(last) {
-		f.wrap(last, endOfLine(last), f.lastProgramCheck(last))
+	if needsCheck {
+		f.wrap(last, endOfLine(last), f.programCheck(last, context.mayBePiped))
 	}
 }
 

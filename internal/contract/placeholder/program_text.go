@@ -7,8 +7,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-
-	"mvdan.cc/sh/v3/syntax"
 )
 
 // A value inside the program text of python -c, awk, perl -e or sed becomes part of that program. This file finds such
@@ -18,7 +16,11 @@ import (
 //
 // For the search, each placeholder is replaced by a marker, which is a private-use character that encodes its index.
 
-const firstIndexMarker = 0xF0000
+const (
+	firstIndexMarker = 0xF0000
+	// firstTrimmedMarker begins a second range, for values from which a script may have removed the folders.
+	firstTrimmedMarker = 0x100000
+)
 
 func isIndexMarker(c rune) bool { return c >= firstIndexMarker }
 
@@ -42,21 +44,21 @@ var interpreters = []interpreter{{
 	names: []string{"python", "pypy"}, textOption: lazyPattern(`(?s)^-[BEIOPRSbdiqsuvx]*c(.*)`), valueOptions: "-W -X",
 	lex: (*programLexer).lexPython, safeExample: `python3 -c 'import sys; print(sys.argv[1])' {}`,
 }, {
-	names: []string{"perl"}, textOption: lazyPattern(`(?s)^-[\daglnpstTwWX]*[eE](.*)`), valueOptions: "-I",
+	names: []string{"perl"}, textOption: lazyPattern(`(?s)^-[\dacdfglnpsStTuUwWX]*[eE](.*)`), valueOptions: "-I",
 	lex: (*programLexer).lexPerl, safeExample: `perl -e 'print $ARGV[0]' -- {}`,
 }, {
-	names: []string{"awk", "gawk", "mawk", "nawk"}, textOption: lazyPattern(`(?s)^(?:-e|--source=?)(.*)`), textIsOperand: true,
+	names: []string{"awk", "gawk", "mawk", "nawk"}, textOption: lazyPattern(`(?s)^(?:-[bcMnNOPrsS]*e|--so[urce]*=?)(.*)`), textIsOperand: true,
 	valueOptions: "-v -F -f -W -i -l --assign --field-separator --file --include --load",
 	lex:          (*programLexer).lexAwk, safeExample: `awk -v x={} 'BEGIN { print x }'`,
 }, {
-	names: []string{"sed", "gsed"}, textOption: lazyPattern(`(?s)^(?:-[nrEsuz]*e|--expression=?)(.*)`), textIsOperand: true,
+	names: []string{"sed", "gsed"}, textOption: lazyPattern(`(?s)^(?:-[bnrEsuz]*e|--e[xpresion]*=?)(.*)`), textIsOperand: true,
 	valueOptions: "-l -f --line-length --file", permutesOptions: true,
 	// Sed has no variables, so its example uses perl.
 	lex: (*programLexer).lexSed, safeExample: `perl -spe 's/old/$x/' -- -x={}`,
 }}
 
 // programFileOptionPattern matches the options with which awk and sed read their program from a file.
-var programFileOptionPattern = lazyPattern(`^(-[nrEsuz]*f|--file)`)
+var programFileOptionPattern = lazyPattern(`^(-[bnrEsuz]*f|--file)`)
 
 // programTexts returns the arguments that the interpreter runs as code.
 func (in interpreter) programTexts(args []string) (texts []string) {
@@ -163,45 +165,6 @@ func (f *programTextFinder) searchCommand(command []string) {
 	}
 }
 
-// searchScript searches a shell script, whose parameters begin with $0. It follows a value through parameters and plain
-// assignments, as in x={}; sed "s/a/$x/", but not through other programs.
-func (f *programTextFinder) searchScript(script string, parameters []string) {
-	f.work += workPerScript + len(script)
-	file := parseInAnyDialect(script)
-	if file == nil { // checkScript restricts the values of such a script
-		return
-	}
-
-	variables := map[string]string{}
-	for i, value := range parameters {
-		variables[strconv.Itoa(i)] = value
-	}
-	expand := func(w *syntax.Word) string {
-		if f.work > maxCheckWork { // x=$x$x doubles the text
-			return standIn
-		}
-		word := shellWord{variables: variables}
-		word.appendParts(w.Parts)
-		f.work += len(word.text)
-		return string(word.text)
-	}
-
-	for node := range syntax.Preorder(file) {
-		switch n := node.(type) {
-		case *syntax.Assign:
-			if n.Name != nil && n.Value != nil {
-				variables[n.Name.Value] = expand(n.Value)
-			}
-		case *syntax.CallExpr:
-			var command []string
-			for _, arg := range n.Args {
-				command = append(command, expand(arg))
-			}
-			f.searchCommand(command)
-		}
-	}
-}
-
 func (f *programTextFinder) searchProgramText(text, program string, in interpreter) {
 	f.work += len(text)
 	lexer := programLexer{text: []rune(text)}
@@ -212,8 +175,15 @@ func (f *programTextFinder) searchProgramText(text, program string, in interpret
 	lexer.surroundings = make([]surroundings, len(lexer.text))
 	in.lex(&lexer)
 	for i, c := range lexer.text {
+		around := lexer.surroundings[i]
+		if c >= firstTrimmedMarker {
+			c -= firstTrimmedMarker - firstIndexMarker
+			if around.delimiter == '/' {
+				around.delimiter = 0
+			}
+		}
 		if index := int(c) - firstIndexMarker; index >= 0 && index < len(f.placeholders) {
-			f.found = append(f.found, embeddedPlaceholder{f.placeholders[index], lexer.surroundings[i], program, in.safeExample})
+			f.found = append(f.found, embeddedPlaceholder{f.placeholders[index], around, program, in.safeExample})
 		}
 	}
 }

@@ -18,7 +18,18 @@ func TestProgramText_AcceptsOnlyValuesThatStayData(t *testing.T) {
 		`python3 -c 'print({})'`: code, `timeout 5 /bin/python3.12 -W error -uc "open('{}')"`: text,
 		`python3 -c 'print("""a " {}""")'`: text, `python3 -c 'print("", "\"", {})'`: code,
 		`sh -c "echo \$(sed 's/a/b/')"; cat f | sed s/a/{}/`: "_:", `x={}; y="$x"; sed "s/a/${y}/"`: "_:", `ssh host "sed s/a/{}/"`: ":",
+		`perl -fe 'print {}'`: code, `perl -ce 'print {}'`: code, `perl -Ue 'print {}'`: code, `sed -e p --expr=s/a/{}/`: "_:",
 
+		`x={}; sed "s/a/${x%.txt}/"`: "_:", `x={}; sed "s/a/${x:-none}/"`: "_:", `sed "s/a/${x:-{}}/"`: "_:",
+		`for x in b {}; do sed "s/a/$x/"; done`: "_:", `f() { sed "s/a/$1/"; }; g() { f "$2"; }; g b {}`: "_:",
+		`f() { sed "s/a/$x/"; }; x={}; f`: "_:", `set -- {}; sed "s/a/$*/"`: "_:", `set -- b {}; shift; sed "s/a/$1/"`: "_:",
+		`x={}; [ -n "$x" ] || x=b; sed "s/a/$x/"`: "_:", `sed "s/a/$(echo {})/"`: "_:", `set -- {}; for x; do sed "s/a/$x/"; done`: "_:",
+		`sed "s/a/$(basename {})/" {}`: text, `x={}; x=${x##*/}; sed "s/a/$x/"`: text, `sed "s/a/$(echo {} | tr / _)/"`: text,
+		`echo {} | while read -r x; do sed "s/a/$x/"; done`: text, `f() { basename "$1"; }; sed "s/a/$(f {})/"`: text,
+
+		`n=$(grep -c a {}); awk "BEGIN { print $n }"`: anything, `sed "s/a/$(ls {} | wc -l)$HOME/" {}`: anything,
+		`for i in 1 2; do sed -n "${i}p" {}; done`: anything, `f() { sed -n "$1p" "$2"; f; }; f 1 {}`: anything,
+		`f() { sed "$@"; }; f s/a/b/ {}`: anything, `x={}; sed "s/a/${#x}${x:+b}/"`: anything,
 		`python3 -c 'print(1)' {} a/{}`: anything, `python3 -c {}`: anything, `python3 job.py -c a/{}`: anything,
 		`python3 -m job -c a/{}`: anything, `python3 -c 'print({{}}, {#})' {}`: anything, `awk -v x={} '{print x}' a/{}`: anything,
 		`awk --assign x={} 1`: anything, `awk -f job.awk a/{}`: anything, `sed -e s/a/b/ -- a/{}`: anything, `sed -nfjob.sed a/{}`: anything,
@@ -46,7 +57,8 @@ func TestProgramText_ChecksParametersAndJoinedColumns(t *testing.T) {
 }
 
 func TestProgramText_SearchEndsForHugeCommands(t *testing.T) {
-	for _, start := range []string{strings.Repeat("x=$x$x; ", 100), strings.Repeat("eval ", 10_000), strings.Repeat("sed ", 20_000)} {
+	for _, start := range []string{strings.Repeat("x=$x$x; ", 100), strings.Repeat("eval ", 10_000), strings.Repeat("sed ", 20_000),
+		strings.Repeat(`set -- "$@" "$@" a; `, 100)} {
 		if _, err := scriptArgvFor("dash", "x=a; "+start+"echo {}", "a"); err != nil {
 			t.Error(err)
 		}

@@ -134,8 +134,8 @@ func (s ItemSchema) unknownPlaceholderError(text string) error {
 type shellWord struct {
 	text           []byte
 	inSingleQuotes []bool // for each byte of text, whether it was inside single quotes
-	// variables has the text for plain expansions such as $x, where it is known. It may be nil.
-	variables map[string]string
+	// expand returns the text for an expansion such as $x, or "" if it is unknown. It may be nil.
+	expand func(syntax.WordPart) string
 }
 
 func wordTexts(words []shellWord) (texts []string) {
@@ -200,9 +200,9 @@ func (w *shellWord) appendParts(parts []syntax.WordPart) {
 			isSingleQuoted = true
 		case *syntax.Lit:
 			text = quoteUnescaper.Replace(p.Value)
-		case *syntax.ParamExp:
-			if isPlain := p.Param != nil && !p.Length && p.Exp == nil && p.Repl == nil && p.Slice == nil; isPlain {
-				text = cmp.Or(w.variables[p.Param.Value], standIn)
+		default:
+			if w.expand != nil {
+				text = cmp.Or(w.expand(part), standIn)
 			}
 		}
 		w.text = append(w.text, text...)

@@ -80,6 +80,10 @@ func (a *Agent) withDefaultEnv(step processor.Step, job *workpb.JobContext, jobE
 	s := userCodeStep{Step: step, isOnCluster: !a.config.IsSingleUser, defaultEnv: a.config.Environment.defaultVariables(job)}
 
 	zone := s.defaultEnv["TZ"]
+	// A local job's zone comes from TZ, if TZ names a known zone. Any other TZ, such as a POSIX rule, stays as it is.
+	if jobZone := job.GetSpec().GetTimeZone(); zone == "" && strings.HasSuffix(os.Getenv("TZ"), jobZone) {
+		zone = jobZone
+	}
 	_, setsZone := jobEnv["TZ"]
 	jobControlsZone := setsZone || jobEnv["TZDIR"] != ""
 	if jobControlsZone || !a.lacksTimeZoneFile(zone) {

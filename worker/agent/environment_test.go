@@ -63,6 +63,22 @@ func TestEnvironment_SetsDefaultVariables(t *testing.T) {
 	}
 }
 
+func TestEnvironment_SuppliesTheFileOfAnInheritedZone(t *testing.T) {
+	t.Setenv("TZDIR", t.TempDir()) // this worker has no zone files
+	for _, c := range []struct{ inherited, jobZone, want string }{
+		{"Asia/Tokyo", "Asia/Tokyo", "+0900"}, {":Asia/Tokyo", "Asia/Tokyo", "+0900"},
+		{"EST5EDT4,M3.2.0,M11.1.0", "UTC", "-0500"}, {"No/Where", "UTC", "+0000"},
+	} {
+		t.Setenv("TZ", c.inherited)
+		grant := commandGrant(1, "sh", "-c", "cat; date -d @0 +%z")
+		grant.JobContexts[0].Spec.TimeZone = c.jobZone
+		done := runOnNewWorker(t, grant, func(config *agent.Config) { config.Environment = agent.UserEnvironment })
+		if got := string(done.GetOutput().GetInlineData()); !strings.Contains(got, c.want) {
+			t.Errorf("TZ=%s: the program printed %q, want %q", c.inherited, got, c.want)
+		}
+	}
+}
+
 func TestEnvironment_WarnsOnMixedBuilds(t *testing.T) {
 	register := func(c *agent.Config) {
 		c.Functions = must.Get(function.NewRegistry(function.Map("f", func(context.Context, string, func(string)) error { return nil })))

@@ -19,6 +19,26 @@ func TestOutCompanions_AreDeliveredWithTheOutput(t *testing.T) {
 	w.wantFileContent("parts/a/aa.2", "dat")
 }
 
+func TestOutCompanions_AreDeliveredWithAHiddenOutput(t *testing.T) {
+	w := newWorkspace(t, fileContents{".env": "data\n"})
+	w.want(w.runProgram(copyWithIndex, "--shell", ".env", "--output-name", "{name}", "-o", "out/"), 0, "")
+	w.wantFileContent("out/.env.idx", "5\n")
+}
+
+func TestIntermediateFile_MustNotHoldTheOnlyResult(t *testing.T) {
+	w := newWorkspace(t, fileContents{"a.txt": "data\n"})
+	run := func(script string) commandResult {
+		return w.runProgram("cp {} {out}", "--shell", "--retries", "0", "--command", script, "a.txt")
+	}
+	for _, script := range []string{"sort {} >{.}.sorted", "gzip {}", "echo more >>{}"} {
+		w.want(run(script), 1, "", "printed nothing", "remove them in the command")
+	}
+	for _, script := range []string{"test -s {}", "mv {} kept", "sort {} >{.}.sorted; mv {.}.sorted kept"} {
+		w.want(run(script), 0, "")
+	}
+	w.want(run("sort {} >{.}.sorted; cat {.}.sorted"), 0, "data\n")
+}
+
 func TestOutCompanions_NeverStayStale(t *testing.T) {
 	w := newWorkspace(t, fileContents{"a.txt": "data\n", "skip/a.bam.idx": "stale\n"})
 	run := func(flags string) commandResult {

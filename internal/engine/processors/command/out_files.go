@@ -144,20 +144,32 @@ func (b *perItemBatch) runForPreviousOutFile(ctx context.Context, name string, p
 // nothing, but changed its input file or wrote a file next to it, as sed -i and gzip do. The input is only a temporary
 // file, so without the check that work would be lost, and the job's output would be empty.
 func (b *perItemBatch) newInPlaceEditCheck() (check func() error) {
-	if !b.step.GetGetsFiles() || b.commandTemplate.OutputTarget != nil || b.attempt.ItemOutput == nil {
+	if !b.step.GetGetsFiles() || b.commandTemplate.OutputTarget != nil {
 		return func() error { return nil }
 	}
 
 	before, _ := b.inputDir.Lstat(b.previousOutName)
 	siblingsBefore, _ := fs.ReadDir(b.inputDir, filepath.Dir(b.previousOutName))
 	return func() error {
-		after, _ := b.inputDir.Lstat(b.previousOutName)
-		siblingsAfter, _ := fs.ReadDir(b.inputDir, filepath.Dir(b.previousOutName))
-		isUnchanged := os.SameFile(before, after) && before.ModTime().Equal(after.ModTime()) && len(siblingsAfter) == len(siblingsBefore)
-		if isUnchanged || len(b.output.memoryBuffer) > 0 {
+		if len(b.output.memoryBuffer) > 0 {
 			return nil
 		}
-		return b.newInvocationError("printed nothing, and changed only temporary files: let it write to standard output or to {out}")
+
+		after, _ := b.inputDir.Lstat(b.previousOutName)
+		siblingsAfter, _ := fs.ReadDir(b.inputDir, filepath.Dir(b.previousOutName))
+		isUnchanged := os.SameFile(before, after) && before.ModTime().Equal(after.ModTime()) && before.Size() == after.Size()
+		isConsumed := after == nil && b.attempt.ItemOutput == nil // as by mv, in a job that needs no output
+		hasNewSibling := slices.ContainsFunc(siblingsAfter, func(entry fs.DirEntry) bool {
+			_, isOld := slices.BinarySearchFunc(siblingsBefore, entry.Name(), func(old fs.DirEntry, name string) int {
+				return strings.Compare(old.Name(), name)
+			})
+			return !isOld && !isToolsOwnFile(entry.Name(), filepath.Base(b.previousOutName))
+		})
+		if (isUnchanged || isConsumed) && !hasNewSibling {
+			return nil
+		}
+		return b.newInvocationError("printed nothing, and changed only temporary files: let it write to standard output or to {out}; " +
+			"if you don't need the files, remove them in the command")
 	}
 }
 

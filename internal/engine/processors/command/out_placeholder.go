@@ -88,7 +88,7 @@ func outBaseName(final string, out *placeholder.OutputTarget, v placeholder.Valu
 }
 
 // scanAndValidate fills in o.files, and returns the names of any files, and folders with files, that the invocation left
-// next to {out}. It omits hidden ones, which tools create for themselves. An error's text starts with a verb, as in
+// next to {out}. It omits those that tools create for themselves. An error's text starts with a verb, as in
 // "made …", because the caller prefixes it with the program's name.
 func (o *outArtifact) scanAndValidate() (strayFiles []string, _ error) {
 	made := false // the program has created something at or below {out}
@@ -97,7 +97,7 @@ func (o *outArtifact) scanAndValidate() (strayFiles []string, _ error) {
 		case name == ".":
 			return err
 		case first != o.name:
-			if !entry.IsDir() && !sandboxdir.IsHiddenOrCache(first) {
+			if !entry.IsDir() && !isToolsOwnFile(first, o.name) {
 				strayFiles = append(strayFiles, first)
 			}
 			return nil
@@ -123,6 +123,12 @@ func (o *outArtifact) scanAndValidate() (strayFiles []string, _ error) {
 		return nil, fmt.Errorf("made %.100q in place of {out}, which ends in %q: if it adds the extension itself, give it {out.}", strayFiles[0], o.name)
 	}
 	return nil, errors.New("succeeded, but wrote nothing to {out}")
+}
+
+// isToolsOwnFile reports whether an entry beside the file mainName is one that no user will miss. A hidden name doesn't
+// show that if it merely extends a hidden mainName, as .env.idx does.
+func isToolsOwnFile(name, mainName string) bool {
+	return sandboxdir.IsHiddenOrCache(name) && !strings.HasPrefix(name, mainName)
 }
 
 // adoptCompanions adds the entries beside {out} to o.companions. It fails if an entry would be lost instead, either

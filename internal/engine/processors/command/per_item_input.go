@@ -139,7 +139,7 @@ func (b *perItemBatch) checkInputCopyUntouched() error {
 // isDisposableInputEntry reports whether an entry of b.inputDir holds none of the program's work.
 func (b *perItemBatch) isDisposableInputEntry(name string) bool {
 	if name != b.inputCopy.Name() {
-		return sandboxdir.IsHiddenOrCache(name)
+		return isToolsOwnFile(name, b.inputCopy.Name())
 	}
 	info, err := b.inputDir.Lstat(name)
 	return err != nil || info.Size() == b.inputCopy.Size() && info.ModTime().Equal(b.inputCopy.ModTime())

@@ -1075,7 +1075,7 @@ func (*Since_Time) isSince_Start() {}
 
 func (*Since_Age) isSince_Start() {}
 
-// The job's input. Set exactly one of `files`, `stdin`, `records`, `range`, `lists` and `kafka`.
+// The job's input. Set at most one of `files`, `stdin`, `records`, `range`, `lists` and `kafka`.
 // However, a stream may combine `files` and `kafka`.
 type Source struct {
 	state protoimpl.MessageState `protogen:"open.v1"`

@@ -1847,7 +1847,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\rR\x05stage\x12\x12\n" +
 	"\x04from\x18\x03 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x04 \x01(\x03R\x02to\"\xec\x06\n" +
+	"\x02to\x18\x04 \x01(\x03R\x02to\"\xfe\x06\n" +
 	"\fStreamStatus\x12+\n" +
 	"\x03lag\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03lag\x121\n" +
 	"\x06target\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06target\x128\n" +
@@ -1877,7 +1877,8 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\vstate_bytes\x18\x15 \x01(\x03R\n" +
 	"stateBytes\x128\n" +
 	"\vslot_change\x18\x16 \x01(\v2\x17.millrace.v1.SlotChangeR\n" +
-	"slotChange\"\xad\x01\n" +
+	"slotChangeJ\x04\b\a\x10\bJ\x04\b\b\x10\tJ\x04\b\t\x10\n" +
+	"\"\xad\x01\n" +
 	"\n" +
 	"SlotChange\x12.\n" +
 	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12\x1d\n" +

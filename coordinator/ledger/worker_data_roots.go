@@ -218,7 +218,7 @@ func (l *Ledger) warnOfPassedOverWorkers(job *job, list ineligibilityList, succe
 			worker.PassedOverAt = l.now
 		}
 		warning := note.HostPassedOver.New("host", failed.displayName(other), "other", other.displayName(*failed), "reason", list[i].reason)
-		l.warnOnce(job, warning, "host")
+		l.warnOncePerHost(job, warning)
 	}
 }
 
@@ -238,25 +238,12 @@ func (j *job) maySeeDifferentFiles(failed, successful fileView) bool {
 	return slices.ContainsFunc(j.dataFolders, mayDiffer)
 }
 
-// warnOnce logs a warning, unless the job already has one of that kind with the same value of the given name.
-func (l *Ledger) warnOnce(job *job, warning *pb.Note, name string) {
-	if job.acceptsWarning(warning.Kind, name, warning.Values[name]) {
+// warnOncePerHost logs a warning, unless the job has one of that kind about the same host, or has too many.
+func (l *Ledger) warnOncePerHost(job *job, warning *pb.Note) {
+	sameKind := slices.DeleteFunc(slices.Clone(job.Warnings), func(w *pb.Note) bool { return w.Kind != warning.Kind })
+	isSameHost := func(w *pb.Note) bool { return w.Values["host"] == warning.Values["host"] }
+	if len(sameKind) < maxWarningsPerKind && !slices.ContainsFunc(sameKind, isSameHost) {
 		l.logFact(&facts.JobWarned{Job: uint64(job.ID), Warning: warning})
 		l.notifyJobChanged(job.ID)
 	}
-}
-
-// acceptsWarning reports whether the job has room for another warning of a kind, and has none with the given value.
-func (j *job) acceptsWarning(kind, name, value string) bool {
-	count := 0
-	for _, warning := range j.Warnings {
-		if warning.Kind != kind {
-			continue
-		}
-		if warning.Values[name] == value {
-			return false
-		}
-		count++
-	}
-	return count < maxWarningsPerKind
 }

@@ -6,7 +6,6 @@ package agent
 import (
 	"cmp"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -15,6 +14,7 @@ import (
 	"time"
 	_ "time/tzdata" // a program that embeds the worker may not import it
 
+	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -56,15 +56,10 @@ func writeTimeZoneFile(tempDir, zone string) (string, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return "", fmt.Errorf("write the time zone's file: %w", err)
 	}
-	file, err := os.CreateTemp(filepath.Dir(path), ".new-")
-	if err != nil {
+	if err := durable.WriteFile(path, encodeTimeZone(location), 0o600, durable.ReplaceIfExists); err != nil {
 		return "", fmt.Errorf("write the time zone's file: %w", err)
 	}
-	_, err = file.Write(encodeTimeZone(location))
-	if err := errors.Join(err, file.Close()); err != nil {
-		return "", fmt.Errorf("write the time zone's file: %w", err)
-	}
-	return path, os.Rename(file.Name(), path)
+	return path, nil
 }
 
 // A zone's file lists the changes of its offset in these years. Package time reveals neither its own file nor the rule

@@ -10,8 +10,8 @@ import (
 )
 
 func TestNotes_BatchFailsIfItAdmitsLoss(t *testing.T) {
-	b := newRunnerFixture(t)
 	for _, kind := range note.Kinds {
+		b := newRunnerFixture(t)
 		b.stepsByFunction["f"] = stepFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
 			for i := range note.MaxAttemptNotes + 1 { // more notes than a batch keeps
 				a.EmitNote(note.ChangedOnWrite.New("column", string(rune('A'+i))))

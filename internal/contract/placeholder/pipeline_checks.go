@@ -54,7 +54,7 @@ func (f *pipelineFinder) programCheck(stmt *syntax.Stmt, mayBePiped bool) string
 
 func (f *pipelineFinder) harmlessStatuses(stmt *syntax.Stmt) []uint32 {
 	if f.answersWithStatusOne(stmt.Cmd, nil) {
-		return []uint32{0, 1, 123} // xargs turns the status 1 into 123
+		return []uint32{0, 1}
 	}
 	return []uint32{0}
 }

@@ -80,7 +80,7 @@ func TestCheckPipelines_ReportsFailures(t *testing.T) {
 			"{ cat missing && grep a /dev/null; } | wc -l":      "cat 1",
 			"f() { [ -d . ] && cat missing; }; f | wc -l":       "cat 1",
 			"sh -c 'cat missing && grep a b' | wc -l":           "cat 1",
-			"echo missing | xargs cat | wc -l":                  "xargs 123",
+			"echo missing | xargs grep a | wc -l":               "xargs 123",
 			"echo a | grep b":                                   "exit status 1",
 			"exec 8>lock; false | cat; sleep 1; echo done":      "signal: user defined signal 1",
 		} {
@@ -113,7 +113,6 @@ func TestCheckPipelines_KeepsCorrectScripts(t *testing.T) {
 			": | false & wait $! || echo a":                                                           "a",
 			"{ cat /dev/null && grep a /dev/null; } | wc -l":                                          "0",
 			"{ false; false || grep a /dev/null; } | wc -l":                                           "0",
-			"echo /dev/null | xargs grep -l a | wc -l":                                                "0",
 			"grep pipefail /dev/null | wc -l # no pipefail":                                           "0",
 			"ln -s $(command -v env) time; PATH=.:$PATH; echo a | time -u X cat | time wc -l; echo b": "1 b",
 			"false | cat || true":                                                                     "",

@@ -28,7 +28,7 @@ func TestOutCompanions_AreDeliveredWithAHiddenOutput(t *testing.T) {
 func TestIntermediateFile_MustNotHoldTheOnlyResult(t *testing.T) {
 	w := newWorkspace(t, fileContents{"a.txt": "data\n"})
 	run := func(script string) commandResult {
-		return w.runProgram("cp {} {out}", "--shell", "--retries", "0", "--command", script, "a.txt")
+		return w.run("", "run", "-q", "--shell", "--retries", "0", "--command", "cp {} {out}", "--command", script, "a.txt")
 	}
 	for _, script := range []string{"sort {} >{.}.sorted", "gzip {}", "echo more >>{}"} {
 		w.want(run(script), 1, "", "printed nothing", "remove them in the command")

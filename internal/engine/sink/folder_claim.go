@@ -35,7 +35,7 @@ import (
 // All other claims are exclusive.
 
 const (
-	claimsDirName        = "claims" // in the staging folder
+	claimsDirName        = "commit-claims" // in the staging folder, beside reservedNamesDirName
 	sharedClaimPrefix    = "shared-"
 	exclusiveClaimPrefix = "exclusive-"
 

@@ -194,6 +194,12 @@ func TestSSH_ReportsFilesLeftOnHost(t *testing.T) {
 	w.wantSuccess(w.run("run", "--ssh", "a", "--command", "cp {} {}.copy", "in"), "", `a: a program has written "in.copy"`, "millrace-kept-")
 }
 
+func TestSSH_EditOfInputCopyFails(t *testing.T) {
+	w := newFakeSSHEnv(t, map[string]string{"in": "x\n"})
+	w.wantFailure(w.run("run", "--ssh", "a", "--command", "sed -i s/x/yy/ {}", "in"), "edited this host's copy of its input")
+	w.wantSuccess(w.run("run", "--ssh", "a", "--shell", "--command", "sed -i s/x/yy/ {} && cat {} && rm {}", "in"), "yy\n")
+}
+
 func TestSSH_HostsReadBucketInput(t *testing.T) {
 	w := newFakeSSHEnv(t, map[string]string{"local.txt": "here\n"})
 	w.serveS3().put("a.txt", "there\n")

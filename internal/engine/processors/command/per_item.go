@@ -69,6 +69,8 @@ type perItemBatch struct {
 	// inputDir is the folder of the current item's file, if that is a copy, or if the previous program made it.
 	inputDir  *sandboxdir.Folder
 	inputCopy fs.FileInfo // the file in inputDir, as it was before the first invocation; may be nil
+	// isBorrowedCopyEdited is set while the current item's file is a copy that a host of `run --ssh` has fetched.
+	isBorrowedCopyEdited func() bool
 
 	// The following fields are used when the items are files that the previous program made.
 	previousOutName string // the name of the current file

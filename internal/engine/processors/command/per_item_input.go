@@ -57,7 +57,10 @@ func (b *perItemBatch) processFileItem(ctx context.Context, part processor.Part)
 	}
 	defer b.removeInputDir()
 	release := func() {}
-	defer func() { release() }()
+	defer func() {
+		b.isBorrowedCopyEdited = nil
+		release()
+	}()
 	return b.handleItem(ctx, inputItem{
 		inputBytes:  part.EstimatedBytes,
 		asBadRecord: func() *processor.BadRecord { return format.NewBadRecord(part.Name, 0, []byte(part.UserPath), "") },
@@ -65,6 +68,7 @@ func (b *perItemBatch) processFileItem(ctx context.Context, part processor.Part)
 			var path string
 			if part.BorrowLocalCopy != nil {
 				path, release, err = part.BorrowLocalCopy(ctx)
+				b.isBorrowedCopyEdited = watchForEdit(path)
 			} else {
 				path, err = b.providePathToProgram(ctx, part)
 			}
@@ -116,14 +120,28 @@ func backdateCopy(path string) (fs.FileInfo, error) {
 	return os.Lstat(path)
 }
 
+// watchForEdit returns a function that reports whether the file has changed since this call. Removing it is no edit.
+func watchForEdit(path string) func() bool {
+	before, _ := os.Lstat(path)
+	return func() bool {
+		after, _ := os.Lstat(path)
+		return before != nil && after != nil && (after.Size() != before.Size() || !after.ModTime().Equal(before.ModTime()))
+	}
+}
+
 // checkInputCopyUntouched fails an invocation that has edited the temporary copy of its input, or has written beside
-// it, as sed -i and `sort {} >{.}.sorted` do. That work would be deleted with the copy.
+// it, as sed -i and `sort {} >{.}.sorted` do. That work would be deleted with the copy. A host of `run --ssh` keeps the
+// files that programs write, so there only an edit fails, because it never reaches the user's file.
 func (b *perItemBatch) checkInputCopyUntouched() error {
+	const keep = "write the result to standard output or to {out}"
+	if b.isBorrowedCopyEdited != nil && b.isBorrowedCopyEdited() {
+		return b.newInvocationError("edited this host's copy of its input, so your file stays as it was: " + keep +
+			"; if you don't need the edited file, remove it in the command")
+	}
 	if b.inputCopy == nil {
 		return nil
 	}
 
-	const keep = "write the result to standard output or to {out}"
 	switch name := new(sandboxdir.WriteDetector).FindFile(b.inputDir, b.isDisposableInputEntry); name {
 	case "":
 		return nil

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -234,8 +235,7 @@ func (s *sniffer) sniffFile(i int) error {
 	if formats.Lookup(t.format).IsText && s.source.GetEncoding() == "" && hasNULInFirstLine(head) {
 		f.Whole = f.Whole || t.format != pb.Format_FORMAT_LINES
 		if !s.options.KeepsOwnBytes || t.format == pb.Format_FORMAT_CSV { // even for a program, a CSV header is parsed
-			t.unparsableErr = cmp.Or(t.unparsableErr, InputErrorf("%s: has NUL bytes in its first record: name its encoding, "+
-				"as in --encoding utf-16le or utf-16be, or keep the NUL bytes with --encoding utf-8", f.GetPath()))
+			t.unparsableErr = cmp.Or(t.unparsableErr, InputErrorf("%s: %w", f.GetPath(), ErrNULInFirstRecord))
 		}
 	}
 
@@ -248,6 +248,10 @@ func (s *sniffer) sniffFile(i int) error {
 	}
 	return err
 }
+
+// ErrNULInFirstRecord means that a text file can't be parsed unless the job names its encoding.
+var ErrNULInFirstRecord = errors.New("has NUL bytes in its first record: name its encoding, " +
+	"as in --encoding utf-16le or utf-16be, or keep the NUL bytes with --encoding utf-8")
 
 // hasNULInFirstLine ignores empty lines and leading NUL bytes, which remain when a log is truncated under its writer. It
 // includes the byte after the line, which in UTF-16LE is the second half of the line end.

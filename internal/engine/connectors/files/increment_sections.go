@@ -3,6 +3,7 @@ package files
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/millrace/millrace/internal/base/sleep"
@@ -56,6 +57,11 @@ func (s *incrementalSelector) trimFilesToNewRecords(ctx context.Context) error {
 	}
 
 	text, err := infer.DetectDialect(ctx, s.Source, growing, s.FileOptions)
+	// A new file may be media that no step parses. A grown one would count as changed, which would hide the cause.
+	hasGrown := func(c *candidateFile) bool { return c.Kind == fileid.Grown }
+	if errors.Is(err, source.ErrNULInFirstRecord) && !slices.ContainsFunc(toTrim, hasGrown) {
+		return nil
+	}
 	if err != nil || text == nil {
 		return err
 	}

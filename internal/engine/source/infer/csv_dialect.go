@@ -2,6 +2,7 @@ package infer
 
 import (
 	"context"
+	"errors"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
@@ -18,7 +19,7 @@ import (
 
 // DetectDialect finds the format and the dialect of files whose last record may be incomplete. It modifies the
 // fragments, and returns a plan that contains them. It returns nil unless the files are text that can be cut between
-// records, and fails for text that the job would have to parse but can't.
+// records. If that is because of NUL bytes in text for parsing, the error matches source.ErrNULInFirstRecord.
 func DetectDialect(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o source.Options) (*workpb.Plan, error) {
 	o.OnNote = nil
 	o.SniffEveryObject = true
@@ -29,8 +30,8 @@ func DetectDialect(ctx context.Context, src *pb.Source, fragments []*workpb.Frag
 		return nil, err
 	case hasRecords:
 		return in.plan, nil
-	case formats.Lookup(in.plan.GetFormat()).IsText && !o.KeepsOwnBytes:
-		return nil, in.CheckParsable() // or a file that has grown would count as changed, which hides the cause
+	case errors.Is(in.CheckParsable(), source.ErrNULInFirstRecord) && !o.KeepsOwnBytes:
+		return nil, in.CheckParsable()
 	}
 	return nil, nil
 }

@@ -61,7 +61,9 @@ frame.reset_index().to_parquet("reset", partition_cols=["g"])
 table = a.Table.from_pandas(frame)
 p.write_table(table.slice(1), "sliced.parquet")
 p.write_table(table.slice(0, 0), "empty.parquet")
-with a.ipc.new_file("sliced.arrow", table.schema) as out: out.write_table(table.slice(1))`)
+with a.ipc.new_file("sliced.arrow", table.schema) as out: out.write_table(table.slice(1))
+# The threads that wrote the partitions can abort Python while it shuts down, so skip the shutdown.
+import os; os._exit(0)`)
 
 	for _, args := range []string{
 		"'FROM input' part", "'FROM input' sliced.arrow", "'SELECT v FROM input WHERE id > 101' part",

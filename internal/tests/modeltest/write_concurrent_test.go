@@ -42,11 +42,13 @@ func (s *writeSequence) writeConcurrently() {
 	}
 
 	results := s.runOverlapping(commands, 1+randomIntBelow(s.T, s.destination.maxWriteOperations()))
+	for i, command := range commands {
+		s.Logf("millrace %q\n%s", command.Args, results[i].Stderr)
+	}
 
 	// Only an overwrite may stop the other job, because it removes that job's staged files.
 	var succeeded []*writeJob
 	for i, w := range writes {
-		s.Logf("millrace %q\n%s", commands[i].Args, results[i].Stderr)
 		w.summary = results[i].summary()
 		w.notes = slices.Concat(w.summary.GetJob().GetNotes(), w.summary.GetJob().GetStats().GetCounters().GetNotes())
 		if results[i].Status == 0 {

@@ -79,6 +79,9 @@ type Request struct {
 	// FindPassThroughColumns returns the columns that the job's queries only copy to their result, so that a restart
 	// may read them as text. It is nil unless queries or a stream's Python function get the input's values.
 	FindPassThroughColumns func(_ context.Context, _ *TableSchema, hasEmpty bool) ([]string, error)
+	// FindDoubtfulUses says what the job does with each doubtful column, by name. The schema has these columns as
+	// VARCHAR. If it is nil, the job only copies them.
+	FindDoubtfulUses func(context.Context, *TableSchema, map[string]sqlsplit.Doubt) (map[string]sqlsplit.Use, error)
 }
 
 // Input holds what has been inferred about one input. New fills in the format and the dialect, and the first call of

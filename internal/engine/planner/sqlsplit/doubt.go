@@ -1,0 +1,25 @@
+package sqlsplit
+
+// Doubt is the reason why the text of a column has two readings.
+type Doubt int
+
+const (
+	// DoubtfulDate is a date or time whose order of day and month, or whose century, is unknown: 01/02/2026.
+	DoubtfulDate Doubt = iota + 1
+	// DoubtfulNumber is a number whose separator is unknown, such as 1.500, or that stands beside markers such as N/A.
+	DoubtfulNumber
+	// DoubtfulVersion is a decimal number that may be a version: 3.10 beside 3.9.
+	DoubtfulVersion
+)
+
+// Use is what a job does with a doubtful column.
+type Use int
+
+const (
+	// UsedAsText means that the job gives the right result if the column keeps its text.
+	UsedAsText Use = iota
+	// OnlySummed means that a DoubtfulVersion reaches nothing but sum and avg, so it can be read as a number.
+	OnlySummed
+	// Computed means that the result depends on the reading.
+	Computed
+)

@@ -218,3 +218,38 @@ func TestConcurrentCommits_EqualSerialOrder(t *testing.T) {
 		}
 	}
 }
+
+func TestFinishCommits_PausedJobSucceedsAfterItsFilesWereReplaced(t *testing.T) {
+	forEachRacingFolder(t, func(t *testing.T, newFolder func(*testing.T, ...string) racingFolder) {
+		folder := newFolder(t)
+		open := func(job, marker string, delay func()) OutputFolder {
+			to := &pb.FileSink{IfExists: pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS, PartitionBy: []string{"k"}}
+			return folder.open(job, marker, to, delay).(OutputFolder)
+		}
+		commit := func(job string, delay func()) error {
+			marker := must.Get(open(job, "", func() {}).CreateStaging(t.Context()))
+			staged := open(job, marker, func() {})
+			return open(job, marker, delay).ApplyCommit(t.Context(), mustPlanCommit(t, staged, partitionFiles(t, staged, job, "k=1")...))
+		}
+
+		resume, result := make(chan struct{}), make(chan error, 1)
+		go func() {
+			result <- commit("j", func() {
+				if strings.Contains(strings.Join(folder.contents(), " "), "k=1/part-j") {
+					<-resume
+				}
+			})
+		}()
+		synctest.Wait()
+
+		planned := open("k", "", func() {})
+		planned.EndHandover(t.Context(), must.Get(planned.FinishCommits(t.Context())))
+		must.Do(commit("k", func() {}))
+		close(resume)
+		err := <-result
+		files := slices.Sorted(slices.Values(folder.contents()))
+		if err != nil || len(files) != 2 || !strings.HasPrefix(files[1], "k=1/part-k") {
+			t.Errorf("the paused job returns %v, and the folder has %v", err, files)
+		}
+	})
+}

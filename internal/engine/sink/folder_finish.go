@@ -98,7 +98,7 @@ func (l *folderLayout) chooseReceipt(commit *folderLayout, list *workpb.CommitLi
 
 // handoverReceiptName returns the name of an empty file that shows a job that another job has finished its commit. A
 // job that finds its staging folder gone normally looks for its files, but the other job may have replaced some of them
-// by then. The job removes this file when its commit ends. The name is "" if the commit has a receipt of its own.
+// by then. Only that job removes this file, when its commit ends. The name is "" if the commit has a receipt of its own.
 func (l *folderLayout) handoverReceiptName(list *workpb.CommitList) string {
 	if l.commitReceiptName(list) != "" {
 		return ""

@@ -187,7 +187,8 @@ func (l *folderLayout) endHandover(ctx context.Context, folder receiptFolder, co
 		receipts = append(receipts, c.receipt)
 	}
 	for _, name := range receipts {
-		if name != "" && !isAdoptionMarker(name) {
+		// A handover receipt must outlast this job, because its own job may resume at any time.
+		if strings.HasPrefix(name, appendReceiptPrefix) && !isAdoptionMarker(name) {
 			_ = folder.removeFile(ctx, name)
 		}
 	}

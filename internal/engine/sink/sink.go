@@ -75,7 +75,7 @@ type OutputFolder interface {
 	// FinishCommits finishes any unfinished commits that have already begun to change the folder, and returns them. It
 	// returns none if this job will replace their results. A caller that goes on must pass them to EndHandover.
 	FinishCommits(ctx context.Context) ([]FinishedCommit, error)
-	// EndHandover removes the receipts that FinishCommits has left, after which no job can adopt those commits.
+	// EndHandover removes the append receipts that FinishCommits has left, after which no job can adopt those commits.
 	EndHandover(ctx context.Context, commits []FinishedCommit)
 	// AdoptCommit makes a finished commit of an interrupted job with the given digest count as this job's own. It first
 	// waits some seconds for a sign of life from that job. It returns the commit's name, or "" if there is none to

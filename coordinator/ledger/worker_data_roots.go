@@ -126,7 +126,9 @@ func (l *Ledger) distinctViews(f *dataFolder, accept func(*workers.Worker) bool)
 	byIdentity := map[string]fileView{}
 	for worker := range l.loadsByWorker { // map order doesn't affect the answer
 		identity := f.identityOn(worker)
-		if known, isKnown := byIdentity[identity]; identity != "" && (!isKnown || worker.ID < known.worker) && accept(worker) {
+		known, isKnown := byIdentity[identity]
+		sortsFirst := !isKnown || worker.ID < known.worker
+		if identity != "" && sortsFirst && accept(worker) {
 			byIdentity[identity] = newFileView(worker)
 		}
 	}

@@ -75,7 +75,8 @@ func (c *listingComparison) awaits(worker *workers.Worker) bool {
 // checkForUnlistedFolder leaves a job's planning to the workers whose folders have yet to be listed, while there are any.
 func (l *Ledger) checkForUnlistedFolder(batch *batch, worker *workers.Worker) placement.Reason {
 	c := &batch.stage.job.listings
-	if batch.kind == model.KindPlan && len(c.awaited) > 0 && !c.awaits(worker) && l.hasEligibleWorker(batch, c.awaits) {
+	isComparing := batch.kind == model.KindPlan && len(c.awaited) > 0
+	if isComparing && !c.awaits(worker) && l.hasEligibleWorker(batch, c.awaits) {
 		return placement.Reason{Kind: placement.FolderAlreadyListed, Detail: c.awaitedHost}
 	}
 	return placement.Reason{}
@@ -218,7 +219,8 @@ func (l *Ledger) findDifferentListing(batch *batch, listing folderListing) (file
 	for _, other := range job.listings.listings {
 		identity, _ := folder.identityIn(other.view.roots)
 		isSameUse := other.folder.path == folder.path && maps.Equal(other.folder.labels, folder.labels)
-		if isSameUse && isOtherFolder(identity) && len(listing.digest) > 0 && !bytes.Equal(other.digest, listing.digest) {
+		hasOtherFiles := len(listing.digest) > 0 && !bytes.Equal(other.digest, listing.digest)
+		if isSameUse && isOtherFolder(identity) && hasOtherFiles {
 			return other.view, true
 		}
 	}

@@ -24,7 +24,8 @@ func HasInput(spec *pb.JobSpec) bool {
 // from a source that names no input. A source with a folder doesn't count, because `submit` sets that field even if the
 // user has forgotten the input.
 func MayHaveEmptyRecords(spec *pb.JobSpec) bool {
-	return spec.GetSource() != nil && !HasInput(spec) && spec.GetFollow() == nil && spec.GetSource().GetFolder() == ""
+	namesNothing := !HasInput(spec) && spec.GetSource().GetFolder() == ""
+	return spec.GetSource() != nil && namesNothing && spec.GetFollow() == nil
 }
 
 // LacksRequiredInput reports whether a job needs an input but has none. It gives a query the benefit of the doubt: only

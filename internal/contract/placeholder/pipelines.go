@@ -254,7 +254,8 @@ func (f *pipelineFinder) visit(stmt *syntax.Stmt, context pipelineContext) {
 	case *syntax.CallExpr:
 		f.visitCall(c, context)
 		// In `{ zcat a.gz && grep x b; } | wc -l`, the group's check can't tell the status of zcat from that of grep.
-		if context.isExcused && !context.isTested && f.isExternalProgram(stmt) && !f.answersWithStatusOne(c, nil) {
+		mayFailUnseen := context.isExcused && !context.isTested
+		if mayFailUnseen && f.isExternalProgram(stmt) && !f.answersWithStatusOne(c, nil) {
 			f.wrap(stmt, endOfLine(stmt), f.programCheck(stmt, context.mayBePiped))
 		}
 	default:
@@ -355,7 +356,8 @@ func (f *pipelineFinder) visitPipeline(pipeline *syntax.BinaryCmd, context pipel
 	// The last program needs a check only if the script may discard its status, as in `a | b; c`. Builtins and loops
 	// are left alone, because some shells run them in the main process, so that they can set variables.
 	last := pipeline.Y
-	needsCheck := !context.isTested && !context.guardsNext && !context.endsScript && f.isExternalProgram(last)
+	usesStatus := context.isTested || context.guardsNext || context.endsScript
+	needsCheck := !usesStatus && f.isExternalProgram(last)
 	if needsCheck { // one check is enough, unless the program is a shell that also runs grep
 		context.isExcused = context.isExcused && f.answersWithStatusOne(last.Cmd, nil)
 	}

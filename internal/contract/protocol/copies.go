@@ -17,7 +17,8 @@ func FolderContains(folder, path string) bool {
 func IsCopyOfPlannedFile(earlier, current *workpb.Fragment) bool {
 	before := cmp.Or(earlier.GetMember().GetArchive(), earlier).GetCopy()
 	now := cmp.Or(current.GetMember().GetArchive(), current).GetCopy()
-	if before == nil && now == nil || earlier.GetPath() != current.GetPath() || earlier.GetSizeBytes() != current.GetSizeBytes() {
+	wasCompared := before != nil || now != nil
+	if !wasCompared || earlier.GetPath() != current.GetPath() || earlier.GetSizeBytes() != current.GetSizeBytes() {
 		return false
 	}
 	modified := current.GetModifiedUnixNanos()

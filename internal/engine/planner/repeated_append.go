@@ -156,7 +156,8 @@ func (p *planner) writeListedFileVersions(to io.Writer, lists []*pb.ValueList) b
 	for _, list := range lists {
 		for _, value := range list.GetValues() {
 			path, err := filepath.Abs(value)
-			if err != nil || path == "/dev/stdin" || strings.HasPrefix(path, "/dev/fd/") || strings.HasPrefix(path, "/proc/") {
+			isPerProcess := path == "/dev/stdin" || strings.HasPrefix(path, "/dev/fd/") || strings.HasPrefix(path, "/proc/")
+			if err != nil || isPerProcess {
 				return false
 			}
 			info, err := p.deps.DataRoots.Stat(value)

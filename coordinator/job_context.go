@@ -160,6 +160,15 @@ func planInheritedFromEarlierRun(job, replaced *state.Job) (kept *workpb.Plan) {
 		}
 	}
 
+	// A retry must write the results of Go functions in the form of those that it keeps. The planner recognizes an
+	// earlier plan by its format, and assumes follows_go_json if there is none.
+	keepsResults := job.ProgressBeforeRetry != nil || len(job.OutputCommits) > 0
+	if keepsResults && model.CallsGoFunction(job.Plan) && !job.Plan.GetFollowsGoJson() {
+		kept = cmp.Or(kept, &workpb.Plan{})
+		kept.ResultFormat = job.Plan.GetResultFormat()
+		kept.FollowsGoJson = false
+	}
+
 	// Pin the snapshots of the tables, which may have changed since the first plan.
 	if pinned := slices.Concat(job.Plan.GetSnapshots(), job.PinnedTableSnapshots); len(pinned) > 0 {
 		kept = cmp.Or(kept, &workpb.Plan{})

@@ -37,16 +37,18 @@
 // The record type R is one of these:
 //   - A string type receives the record's text, without the line ending. Parquet and Arrow records
 //     arrive as JSON. Clone a string before retaining it, or it keeps a buffer of about 256 KiB alive.
-//   - []byte receives the same text. It is valid only until the function returns.
+//   - []byte receives the same text, or the content of a whole file, such as an image. It is valid only until the
+//     function returns.
 //   - A struct's exported fields are filled from the columns of CSV, text, Parquet or Arrow.
-//     JSON lines are decoded as by encoding/json, so a null or missing value leaves its field zero.
+//     JSON lines are decoded as by encoding/json, so a missing key leaves its field zero.
 //
 // These rules apply to a struct:
 //   - A field's column name is its json tag, else its csv tag, else its own name. Case is ignored.
 //   - A column without a field is ignored. A field without a column is an error, unless the field
 //     is a pointer or its tag has omitempty.
 //   - If a value can't be converted to its field's type, the record is bad (see [BadRecord]). NULL can be
-//     stored only in a pointer, a string, a slice, a map or an interface.
+//     stored only in a pointer, a string, a slice, a map, an interface or a field whose tag has omitempty or omitzero.
+//     Likewise, a JSON null for any other number, boolean or time makes the record bad, at any depth.
 //   - Other slices, maps and nested structs are decoded from a list, a STRUCT or a column that contains JSON.
 //     The NULL fields of a STRUCT count as absent, so they add no keys to a map.
 //   - An interface, such as any, can't receive a VARCHAR column from an earlier stage, because 123 could be
@@ -54,14 +56,20 @@
 //
 // # Outputs
 //
-// The output type O is a string or a []byte, which is written as a line, or a struct, which is
-// written as columns. Slices, maps, nested structs and types with a MarshalJSON method become columns of
-// the SQL type JSON, unless they can also be encoded as text, and a time.Time becomes a TIMESTAMPTZ in microseconds.
+// The output type O is a string or a []byte, which is written as a line, or a struct, which is written as a row with
+// the fields that encoding/json would write.
 //
-// A row of a JSON result can therefore be decoded into O with encoding/json. The exceptions are among O's own
-// fields: a []byte is written as a BLOB rather than in base64, so encoding/json rejects it or decodes other bytes.
-// A type with both MarshalText and MarshalJSON, such as big.Int, is written as a string with its text, which its
-// UnmarshalJSON may reject. The tag option "string" is ignored.
+// A row of a JSON result has the values that json.Marshal gives for a pointer to O, so it can be decoded into O again.
+// There are two exceptions: a csv tag names or excludes a field without a json tag, and a field that is NaN or infinite
+// becomes null.
+//
+// Other outputs and queries receive a column for each field. A []byte becomes a BLOB, and a time.Time a TIMESTAMPTZ in
+// microseconds. Slices, maps, nested structs and types with a MarshalJSON method become columns of the SQL type JSON,
+// unless they can also be encoded as text.
+//
+// A string that is not valid UTF-8 makes its record bad, unless it is written to CSV or lines and is not nested. O is
+// refused at startup if JSON can't represent one of its fields, or if it embeds a type such as time.Time, whose
+// MarshalJSON would replace the other fields.
 //
 // # Cancellation
 //
@@ -71,8 +79,9 @@
 //
 // # Concurrency
 //
-// Each batch calls its function from one goroutine, and the function must call emit from that goroutine. Several
-// batches run at once, so shared state needs a lock. A panic fails the batch, and the error shows the stack.
+// Each batch calls its function from one goroutine. The function may call emit from several goroutines at once, but
+// must wait for them before it returns. Several batches run at once, so shared state needs a lock. A panic fails the
+// batch, and the error shows the stack.
 // However, calling os.Exit or panicking in a goroutine that the function started crashes the worker's process.
 // Under cli.Main, the process is restarted, and the job fails after three such crashes.
 //
@@ -126,6 +135,9 @@ type Key interface {
 //     field, so store the result of its UnixNano method instead.
 //   - A type with MarshalBinary and UnmarshalBinary, which may contain anything. If it has several fields,
 //     it must not embed a type with an encoding method, because an inherited method drops the other fields.
+//
+// Strings keep their bytes on the way. If a key or a value has invalid UTF-8 that the result can't hold, as in any
+// slice, map or nested struct, the record for which it was emitted is bad.
 //
 // The function combine must be associative. Its left argument comes from earlier in the input. It
 // may change and return either argument. Several goroutines may call it at once, for different keys.

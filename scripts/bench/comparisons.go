@@ -61,6 +61,9 @@ var otherComparisons = []comparison{
 		{name: "Millrace", command: checksummedCommand("functions", "run --quiet --function sha")},
 		{name: "plain Go", targetSpeedup: 0.95, command: checksummedCommand("baseline", "sha")},
 	}},
+	{"gomap", "a Go function from structs to structs over 500 MB of JSON lines", (*bench).ensureLargeJSONFile, []comparedProgram{
+		{name: "Millrace", command: checksummedCommand("functions", "run --quiet --function events --output-format json")},
+	}},
 	{"runs", "2,000 invocations of true", func(b *bench) (string, error) { return b.ensureNumberFile(2000) }, []comparedProgram{
 		{name: "Millrace", command: func(b *bench, files string) *exec.Cmd {
 			return exec.Command(b.binaryPath("millrace"), "run", "--quiet", "--each-line", "--command", "true {}", files)

@@ -127,6 +127,9 @@ func (a *Agent) supportedProcessors() []string {
 	for _, name := range a.config.Functions.Names() {
 		info, _ := a.config.Functions.Lookup(name)
 		list = append(list, protocol.FunctionPrefix+name, protocol.FunctionRequirement(name, info.Signature))
+		if info.Flat != nil {
+			list = append(list, protocol.FunctionRequirement(name, info.Flat.Signature))
+		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(a.pythonEnvsByName)) {
 		list = append(list, "python:"+name, "python:"+name+"="+a.pythonEnvsByName[name].Version)

@@ -63,7 +63,7 @@ func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processo
 		}
 		return python.NewUnifyStep(p.Unite), nil
 	case *workpb.Step_Function:
-		return withBuildMismatchWarning(function.New(p.Function, a.config.Functions), job), nil
+		return withBuildMismatchWarning(function.New(p.Function, a.config.Functions.ForStage(job.GetStage())), job), nil
 	case *workpb.Step_Commit:
 		return a.newCommitStep(job, p.Commit), nil
 	case *workpb.Step_Save:

@@ -141,6 +141,12 @@ func HaveSameStageGraph(p, q *workpb.Plan) bool {
 	})
 }
 
+// CallsGoFunction reports whether any stage of a plan requires a Go function.
+func CallsGoFunction(p *workpb.Plan) bool {
+	isFunction := func(required string) bool { return strings.HasPrefix(required, protocol.FunctionPrefix) }
+	return slices.ContainsFunc(p.GetStages(), func(s *workpb.StagePlan) bool { return slices.ContainsFunc(s.Requires, isFunction) })
+}
+
 // ChangedGoFunction returns the name of a Go function whose key, value or result columns differ between two plans of a
 // job, or "" if there is none.
 func ChangedGoFunction(before, after *workpb.Plan) string {

@@ -123,6 +123,9 @@ func IsPlaceholderSchema(columns []*workpb.Column) bool {
 // A schema without columns gives an empty CSV file. In Parquet and Arrow it gives a file with one placeholder
 // column, because DuckDB can't read a file without columns.
 func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+	if f == pb.Format_FORMAT_JSON && hasJSONRowColumn(schema) {
+		return &textRowEncoder{w: w, appendRow: newJSONRowAppender(schema)}, nil
+	}
 	if len(o.ExistingFiles.GetColumns()) > 0 {
 		return &conformingEncoder{fileFormat: f, output: w, options: o}, nil
 	}
@@ -367,8 +370,8 @@ func (f csvFormatter) quoteLastFieldIfNeeded(b []byte, start int) []byte {
 	return append(slices.Insert(b, start, '"'), '"')
 }
 
-// newJSONRowAppender returns the function that writes a row as a line of JSON.
-func newJSONRowAppender(schema *arrow.Schema) func(b []byte, columns []columnFormatter, i int) []byte {
+// newJSONObjectAppender returns the function that writes a row's columns as an object on one line.
+func newJSONObjectAppender(schema *arrow.Schema) func(b []byte, columns []columnFormatter, i int) []byte {
 	keys := make([]string, schema.NumFields())
 	for k, name := range UniqueColumnNames(schema) {
 		keys[k] = string(AppendJSONString(nil, name)) + ":"

@@ -142,16 +142,17 @@ func FormatRowAsJSON(batch arrow.RecordBatch, row int) []byte {
 }
 
 // FormatJSONLines returns each row as a line of JSON.
-func FormatJSONLines(batch arrow.RecordBatch) []byte { return formatJSONLines(batch, styleJSON) }
+func FormatJSONLines(batch arrow.RecordBatch) []byte {
+	return formatJSONLines(batch, styleJSON, newJSONRowAppender(batch.Schema()))
+}
 
 // FormatIdentityLines is like FormatJSONLines, for rows that serve as keys or are hashed. Checkpoints and committed
 // offsets store these keys and hashes, so the text must never change. Its timestamps are therefore in DuckDB's form.
 func FormatIdentityLines(batch arrow.RecordBatch) []byte {
-	return formatJSONLines(batch, styleIdentityJSON)
+	return formatJSONLines(batch, styleIdentityJSON, newJSONObjectAppender(batch.Schema()))
 }
 
-func formatJSONLines(batch arrow.RecordBatch, s textStyle) (lines []byte) {
-	row := newJSONRowAppender(batch.Schema())
+func formatJSONLines(batch arrow.RecordBatch, s textStyle, row func([]byte, []columnFormatter, int) []byte) (lines []byte) {
 	columns := newColumnFormatters(batch, s)
 	for i := range int(batch.NumRows()) {
 		lines = row(lines, columns, i)

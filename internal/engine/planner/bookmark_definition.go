@@ -33,13 +33,16 @@ const (
 	stagesDefinitionKey = "the query or command"
 )
 
+// nestedValuesDefinitionKey is an entry that every definition has.
+const nestedValuesDefinitionKey = "the type of nested values"
+
 // checkJobMatchesBookmark refuses a job whose parameters, stages or output differ from those of the earlier runs.
 func (p *planner) checkJobMatchesBookmark(ctx context.Context) error {
 	if p.bookmark == nil {
 		return nil
 	}
 	// Store format 3 requires this entry: without it, a bookmark says that its output has nested values as text.
-	p.bookmark.Definition["the type of nested values"] = "JSON"
+	p.bookmark.Definition[nestedValuesDefinitionKey] = "JSON"
 
 	if err := p.pinDefinitionEntry(paramsDefinitionKey, hashProto(&pb.JobSpec{Params: p.spec.GetParams()})); err != nil {
 		return err

@@ -237,7 +237,7 @@ func (b *stageBuilder) planOutputFiles(ctx context.Context, want pb.Format) (err
 	if b.existingOutput == nil || b.writesTextUnchanged(want) {
 		return nil
 	}
-	return b.conformToExistingFiles(ctx, step)
+	return b.conformResultToExistingFiles(ctx, step)
 }
 
 // mustReencodeText reports whether a program's CSV or JSON must be converted to records, so that it can be written

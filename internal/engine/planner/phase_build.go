@@ -39,6 +39,8 @@ type stepOutput struct {
 	isUnreadSource bool
 	// isSortedKeyValues means that the records are the keys and values that a keyed Go function has emitted.
 	isSortedKeyValues bool
+	// goResult is set if the records are the structs that a Go function has emitted.
+	goResult *goResult
 	// hasPerCallSchema means that the records are undeclared results of a Python function, and that each record batch
 	// has its own columns. Only a Python function or a UniteStep can read them.
 	hasPerCallSchema bool

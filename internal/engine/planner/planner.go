@@ -422,6 +422,7 @@ func (p *planner) runPlanningPhases(ctx context.Context) (err error) {
 		p.openBookmark,
 		p.loadIncrementalState,
 		p.resolveSourceAndTables,
+		p.chooseGoResultRules,
 		p.checkJobMatchesBookmark,
 	} {
 		if err := step(ctx); err != nil {

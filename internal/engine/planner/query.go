@@ -316,7 +316,12 @@ func (b *stageBuilder) decoderSuffices(targetType func(*workpb.Column) string) b
 	if targetType == nil || !b.deps.DisableSQL || !b.lastOutput.isUnreadSource {
 		return true
 	}
-	return !slices.ContainsFunc(b.plan.GetColumns(), func(c *workpb.Column) bool {
+	return !b.needsSQLToFormatColumns(targetType)
+}
+
+// needsSQLToFormatColumns reports whether a column of the source becomes text that only DuckDB is sure to spell right.
+func (b *stageBuilder) needsSQLToFormatColumns(targetType func(*workpb.Column) string) bool {
+	return slices.ContainsFunc(b.plan.GetColumns(), func(c *workpb.Column) bool {
 		hasOneSpelling := c.GetType() == "BOOLEAN" || sqltype.IsInteger(c.GetType())
 		return targetType(c) != c.GetType() && !hasOneSpelling
 	})

@@ -47,7 +47,8 @@ func (b *stageBuilder) addSink(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := b.addPartitionSort(ctx, b.spec.GetSink().GetFiles().GetPartitionBy()); err != nil {
+	b.adaptGoResultToSink(want)
+	if err := b.sortResultByPartition(ctx); err != nil {
 		return err
 	}
 	b.warnOfLossyOutput(want)
@@ -195,6 +196,7 @@ func (b *stageBuilder) addClientOutput(want pb.Format) (err error) {
 
 // addFilePerRecordSink is like addSink, for the format "files", whose records need no common schema.
 func (b *stageBuilder) addFilePerRecordSink(ctx context.Context) error {
+	b.adaptGoResultToSink(pb.Format_FORMAT_FILES)
 	b.unifySchemaPerBatch() // unify only within each batch, so that a retry can add files
 	b.lastOutput.hasPerBatchSchema = false
 	if err := b.convertToRecords(ctx, nil); err != nil {
@@ -247,6 +249,7 @@ func (b *stageBuilder) addMessageSink(ctx context.Context) error {
 		return processor.Fatal(parquetOutputErrorFormat, b.stageName)
 	}
 
+	b.adaptGoResultToSink(pb.Format_FORMAT_JSON)
 	if len(b.sinkTraits.KeyColumns) == 0 && !b.sinkTraits.NeedsColumns {
 		b.unifySchemaPerBatch() // unify only within each batch: messages need no common columns, and a retry can add more
 		b.lastOutput.hasPerBatchSchema = false

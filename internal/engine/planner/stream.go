@@ -383,6 +383,7 @@ func (b *stageBuilder) prepareStreamResult(ctx context.Context) (want pb.Format,
 	if want == pb.Format_FORMAT_ARROW && hasDefaultFormat && jobspec.ResultGoesToClient(b.spec.GetSink()) {
 		want = pb.Format_FORMAT_JSON
 	}
+	b.adaptGoResultToSink(want)
 
 	passesUnchanged := want == b.lastOutput.format && len(b.lastOutput.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
 	partitionBy := b.spec.GetSink().GetFiles().GetPartitionBy()

@@ -424,6 +424,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	if err != nil {
 		return err
 	}
+	info = b.goFunctionForOutput(info)
 
 	if info.InputColumns != nil && b.canConvertProgramOutput(pb.Format_FORMAT_JSON) {
 		b.collectIfFormatUndeclared()
@@ -432,7 +433,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	if err := b.checkInterfaceColumns(s.GetFunction(), info); err != nil {
 		return err
 	}
-	needsRecords := info.InputColumns != nil && b.lastOutput.format != pb.Format_FORMAT_JSON
+	needsRecords := info.InputColumns != nil && b.lastOutput.format != pb.Format_FORMAT_JSON && !b.needsOwnParquetDecoder(info)
 	needsReader := b.lastOutput.isUnreadSource && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0)
 	if needsRecords || needsReader {
 		if err := b.convertToRecords(ctx, info.ReadTypeForColumn); err != nil {
@@ -440,10 +441,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 		}
 	}
 
-	result := stepOutput{format: pb.Format_FORMAT_LINES}
-	if len(info.ResultColumns) > 0 {
-		result = arrowOutput(info.ResultColumns)
-	}
+	passesContent := b.passesFileContent(info)
 	if err := b.prepareStageForCalls(callOptions{needsWholeBatch: info.TakesWholeBatch}); err != nil {
 		return err
 	}
@@ -451,37 +449,57 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 		b.exposeBatchBoundaries(boundariesVisible)
 	}
 
+	phases := &goResult{info: info}
+	b.addGoFunctionSteps(s, phases)
+	phases.steps[0].PassesContent = passesContent
+	b.adaptGoResultToNextStage()
+	if info.TakesWholeBatch { // only a function that takes whole batches can ask for a side table
+		return b.addSideTables(ctx, true)
+	}
+	return nil
+}
+
+// addGoFunctionSteps adds a step for each phase of a Go function, and records the steps in phases.
+func (b *stageBuilder) addGoFunctionSteps(s *pb.Stage, phases *goResult) {
+	info := phases.info
+	result := stepOutput{format: pb.Format_FORMAT_LINES}
+	if len(info.ResultColumns) > 0 {
+		result = arrowOutput(info.ResultColumns)
+		result.goResult = phases
+	}
+	newStep := func(phase workpb.FunctionPhase) *workpb.Step {
+		step := &workpb.FunctionStep{Name: s.GetFunction(), Phase: phase, ChecksUtf8: result.goResult != nil}
+		phases.steps = append(phases.steps, step)
+		return &workpb.Step{JobStage: b.jobStageNumber(s), Needs: resources.FromStageSpec(s), Processor: &workpb.Step_Function{Function: step}}
+	}
+
 	requires := protocol.FunctionRequirement(s.GetFunction(), info.Signature)
 	if !info.IsKeyed {
-		b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
-		if info.TakesWholeBatch { // only a function that takes whole batches can ask for a side table
-			return b.addSideTables(ctx, true)
-		}
-		return nil
+		b.addStep(newStep(workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
+		return
 	}
 
 	if b.shouldShuffleInput() {
-		scatter := b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_SCATTER), requires, arrowOutput(nil))
+		scatter := b.addStep(newStep(workpb.FunctionPhase_FUNCTION_PHASE_SCATTER), requires, arrowOutput(nil))
 		scatter.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 		appendStageReason(scatter, fmt.Sprintf("the values that %s emits are sorted and combined in each batch", s.GetFunction()))
 		ranges := &workpb.StageRead{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_RANGE, Key: "key"}
 		b.beginStage(b.newPartitionedStage(ranges), b.lastOutput)
-		gather := b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result)
+		gather := b.addStep(newStep(workpb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result)
 		appendStageReason(gather, "each batch combines the values of a range of keys")
 		b.hidesBatchBoundaries = true
-		return nil
+		return
 	}
 
 	// Without a shuffle, each batch sorts its values, and one batch merges them.
 	sorted := stepOutput{format: pb.Format_FORMAT_ARROW, isSortedKeyValues: true}
-	mapping := b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, sorted)
+	mapping := b.addStep(newStep(workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, sorted)
 	if !b.isSingleBatchStage() {
 		appendStageReason(mapping, fmt.Sprintf("the values that %s emits are sorted and combined in each batch, and merged once", s.GetFunction()))
-		mapping.Combine = b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_COMBINE)
+		mapping.Combine = newStep(workpb.FunctionPhase_FUNCTION_PHASE_COMBINE)
 		b.collectIntoOneBatch(protocol.SingleBatchReasonPrefix + "the sorted outputs are merged")
 	}
-	b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
-	return nil
+	b.addStep(newStep(workpb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
 }
 
 // checkInterfaceColumns refuses to pass an earlier stage's VARCHAR column to a field that is an interface. The field is
@@ -507,12 +525,4 @@ func (b *stageBuilder) shouldShuffleInput() bool {
 		return false
 	}
 	return b.shuffleThresholdBytes() == 0 || b.deps.ClusterSlots > 1 && b.estimateNodeBytes(b.inputNode) > b.shuffleThresholdBytes()
-}
-
-func (b *stageBuilder) goFunctionStep(s *pb.Stage, p workpb.FunctionPhase) *workpb.Step {
-	return &workpb.Step{
-		JobStage:  b.jobStageNumber(s),
-		Needs:     resources.FromStageSpec(s),
-		Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: s.GetFunction(), Phase: p}},
-	}
 }

@@ -35,6 +35,9 @@ func stateDigest(plan *workpb.StreamStep) string {
 	plan = proto.CloneOf(plan)
 	for _, step := range slices.Concat(plan.GetRows(), plan.GetDistinct().GetRows()) {
 		clearCallSize(step.GetPython().GetOptions())
+		if function := step.GetFunction(); function != nil {
+			function.ChecksUtf8 = false // the check doesn't change what the state means
+		}
 	}
 	return protoDigest(&workpb.StreamStep{
 		Rows:     plan.GetRows(),

@@ -660,6 +660,9 @@ type Plan struct {
 	// The build of the worker that planned a job with Go functions; empty for other jobs, or if it is unknown.
 	// A worker with another build warns when it runs one of the functions.
 	Build string `protobuf:"bytes,521,opt,name=build,proto3" json:"build,omitempty"`
+	// The results of Go functions follow the rules of encoding/json. A later plan for the same output keeps this
+	// choice. It may be false for a finite job without Go functions.
+	FollowsGoJson bool `protobuf:"varint,522,opt,name=follows_go_json,json=followsGoJson,proto3" json:"follows_go_json,omitempty"`
 	// The folders in which the job names a path; at most 64. The coordinator compares them across workers.
 	DataFolders   []*DataFolder `protobuf:"bytes,560,rep,name=data_folders,json=dataFolders,proto3" json:"data_folders,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -918,6 +921,13 @@ func (x *Plan) GetBuild() string {
 		return x.Build
 	}
 	return ""
+}
+
+func (x *Plan) GetFollowsGoJson() bool {
+	if x != nil {
+		return x.FollowsGoJson
+	}
+	return false
 }
 
 func (x *Plan) GetDataFolders() []*DataFolder {
@@ -5924,7 +5934,13 @@ type FunctionStep struct {
 	// The function's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The phase to run.
-	Phase         FunctionPhase `protobuf:"varint,2,opt,name=phase,proto3,enum=millrace.work.v1.FunctionPhase" json:"phase,omitempty"`
+	Phase FunctionPhase `protobuf:"varint,2,opt,name=phase,proto3,enum=millrace.work.v1.FunctionPhase" json:"phase,omitempty"`
+	// The records are whole files, and a function that takes bytes receives their content instead of JSON.
+	PassesContent bool `protobuf:"varint,3,opt,name=passes_content,json=passesContent,proto3" json:"passes_content,omitempty"`
+	// The step's reader needs valid UTF-8, so a record for which the function emits other text is bad.
+	ChecksUtf8 bool `protobuf:"varint,4,opt,name=checks_utf8,json=checksUtf8,proto3" json:"checks_utf8,omitempty"`
+	// Present if the result's rows become JSON, and their columns can't express what encoding/json writes.
+	JsonRows      *JsonRows `protobuf:"bytes,5,opt,name=json_rows,json=jsonRows,proto3" json:"json_rows,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5973,6 +5989,82 @@ func (x *FunctionStep) GetPhase() FunctionPhase {
 	return FunctionPhase_FUNCTION_PHASE_UNSPECIFIED
 }
 
+func (x *FunctionStep) GetPassesContent() bool {
+	if x != nil {
+		return x.PassesContent
+	}
+	return false
+}
+
+func (x *FunctionStep) GetChecksUtf8() bool {
+	if x != nil {
+		return x.ChecksUtf8
+	}
+	return false
+}
+
+func (x *FunctionStep) GetJsonRows() *JsonRows {
+	if x != nil {
+		return x.JsonRows
+	}
+	return nil
+}
+
+// JsonRows makes a Go function write each result as one value of JSON, in a last column with a reserved name.
+type JsonRows struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The result's columns that precede the JSON, because they choose a row's partition or key.
+	Columns []string `protobuf:"bytes,1,rep,name=columns,proto3" json:"columns,omitempty"`
+	// Those of the columns that the JSON leaves out, because the names of folders hold their values.
+	Omitted       []string `protobuf:"bytes,2,rep,name=omitted,proto3" json:"omitted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JsonRows) Reset() {
+	*x = JsonRows{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JsonRows) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JsonRows) ProtoMessage() {}
+
+func (x *JsonRows) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JsonRows.ProtoReflect.Descriptor instead.
+func (*JsonRows) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *JsonRows) GetColumns() []string {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
+func (x *JsonRows) GetOmitted() []string {
+	if x != nil {
+		return x.Omitted
+	}
+	return nil
+}
+
 // PythonStep calls a Python function.
 type PythonStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -6001,7 +6093,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6013,7 +6105,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6026,7 +6118,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{54}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -6100,7 +6192,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6112,7 +6204,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6125,7 +6217,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{55}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -6170,7 +6262,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6182,7 +6274,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6195,7 +6287,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{56}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -6256,7 +6348,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6268,7 +6360,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6281,7 +6373,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{57}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -6317,7 +6409,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6329,7 +6421,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6342,7 +6434,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{58}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -6381,7 +6473,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[59]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6393,7 +6485,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[59]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6406,7 +6498,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{59}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -6498,7 +6590,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[60]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6510,7 +6602,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[60]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6523,7 +6615,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{60}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -6565,7 +6657,7 @@ var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xb6\f\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xdf\f\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
 	"\x06stages\x18\x02 \x03(\v2\x1b.millrace.work.v1.StagePlanR\x06stages\x12+\n" +
@@ -6604,7 +6696,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\rfile_encoding\x18= \x01(\v2\x1c.millrace.work.v1.EncodeStepR\ffileEncoding\x12%\n" +
 	"\x0epart_extension\x18> \x01(\tR\rpartExtension\x12A\n" +
 	"\foutput_table\x18\x88\x04 \x01(\v2\x1d.millrace.work.v1.OutputTableR\voutputTable\x12\x15\n" +
-	"\x05build\x18\x89\x04 \x01(\tR\x05build\x12@\n" +
+	"\x05build\x18\x89\x04 \x01(\tR\x05build\x12'\n" +
+	"\x0ffollows_go_json\x18\x8a\x04 \x01(\bR\rfollowsGoJson\x12@\n" +
 	"\fdata_folders\x18\xb0\x04 \x03(\v2\x1c.millrace.work.v1.DataFolderR\vdataFolders\"\xa3\x02\n" +
 	"\n" +
 	"DataFolder\x12\x12\n" +
@@ -7049,10 +7142,17 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04each\x18\n" +
 	" \x01(\bR\x04each\x12\x16\n" +
 	"\x06header\x18\v \x03(\tR\x06header\x12\x17\n" +
-	"\x06framed\x18\xdc\x01 \x01(\bR\x06framed\"Y\n" +
+	"\x06framed\x18\xdc\x01 \x01(\bR\x06framed\"\xda\x01\n" +
 	"\fFunctionStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
-	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\"\xad\x02\n" +
+	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\x12%\n" +
+	"\x0epasses_content\x18\x03 \x01(\bR\rpassesContent\x12\x1f\n" +
+	"\vchecks_utf8\x18\x04 \x01(\bR\n" +
+	"checksUtf8\x127\n" +
+	"\tjson_rows\x18\x05 \x01(\v2\x1a.millrace.work.v1.JsonRowsR\bjsonRows\">\n" +
+	"\bJsonRows\x12\x18\n" +
+	"\acolumns\x18\x01 \x03(\tR\acolumns\x12\x18\n" +
+	"\aomitted\x18\x02 \x03(\tR\aomitted\"\xad\x02\n" +
 	"\n" +
 	"PythonStep\x12\x1a\n" +
 	"\bfunction\x18\x01 \x01(\tR\bfunction\x124\n" +
@@ -7178,7 +7278,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -7243,41 +7343,42 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*Table)(nil),                     // 60: millrace.work.v1.Table
 	(*CommandStep)(nil),               // 61: millrace.work.v1.CommandStep
 	(*FunctionStep)(nil),              // 62: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 63: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 64: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 65: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 66: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 67: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 68: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 69: millrace.work.v1.ExistingFiles
-	nil,                               // 70: millrace.work.v1.DataFolder.LabelsEntry
-	nil,                               // 71: millrace.work.v1.Form.PartsEntry
-	nil,                               // 72: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 73: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 74: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 75: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 76: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 77: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 78: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 79: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 80: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 81: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 82: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 83: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 84: millrace.v1.ParquetOptions
+	(*JsonRows)(nil),                  // 63: millrace.work.v1.JsonRows
+	(*PythonStep)(nil),                // 64: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 65: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 66: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 67: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 68: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 69: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 70: millrace.work.v1.ExistingFiles
+	nil,                               // 71: millrace.work.v1.DataFolder.LabelsEntry
+	nil,                               // 72: millrace.work.v1.Form.PartsEntry
+	nil,                               // 73: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 74: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 75: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 76: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 77: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 78: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 79: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 80: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 81: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 82: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 83: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 84: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 85: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	19,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
 	30,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	76,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	77,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	77,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	78,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	16,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	16,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	76,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	78,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	77,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	79,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
 	52,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
 	15,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	79,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	80,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
 	24,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
 	14,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
 	60,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
@@ -7286,18 +7387,18 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	15,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
 	29,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
 	13,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	68,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	69,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
 	11,  // 20: millrace.work.v1.Plan.output_table:type_name -> millrace.work.v1.OutputTable
 	10,  // 21: millrace.work.v1.Plan.data_folders:type_name -> millrace.work.v1.DataFolder
-	70,  // 22: millrace.work.v1.DataFolder.labels:type_name -> millrace.work.v1.DataFolder.LabelsEntry
+	71,  // 22: millrace.work.v1.DataFolder.labels:type_name -> millrace.work.v1.DataFolder.LabelsEntry
 	25,  // 23: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
 	12,  // 24: millrace.work.v1.OutputTable.computed:type_name -> millrace.work.v1.ComputedPartition
-	76,  // 25: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
+	77,  // 25: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
 	0,   // 26: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
 	17,  // 27: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
-	71,  // 28: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
+	72,  // 28: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
 	0,   // 29: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	80,  // 30: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	81,  // 30: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	29,  // 31: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
 	18,  // 32: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
 	26,  // 33: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
@@ -7315,7 +7416,7 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	36,  // 45: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.CutPolicy
 	37,  // 46: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
 	3,   // 47: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	76,  // 48: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	77,  // 48: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	31,  // 49: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
 	35,  // 50: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.StageRead
 	34,  // 51: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
@@ -7328,13 +7429,13 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	57,  // 58: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
 	61,  // 59: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
 	62,  // 60: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	68,  // 61: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	63,  // 62: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	69,  // 61: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	64,  // 62: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
 	49,  // 63: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
 	45,  // 64: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	64,  // 65: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	66,  // 66: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	67,  // 67: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	65,  // 65: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	67,  // 66: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	68,  // 67: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
 	43,  // 68: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
 	44,  // 69: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
 	40,  // 70: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
@@ -7344,14 +7445,14 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	60,  // 74: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
 	42,  // 75: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
 	56,  // 76: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	72,  // 77: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	73,  // 77: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
 	37,  // 78: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
 	37,  // 79: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
 	37,  // 80: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
 	37,  // 81: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
 	16,  // 82: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
 	48,  // 83: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	73,  // 84: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	74,  // 84: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
 	47,  // 85: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
 	16,  // 86: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
 	46,  // 87: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
@@ -7365,9 +7466,9 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	55,  // 95: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
 	54,  // 96: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
 	54,  // 97: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	74,  // 98: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	75,  // 98: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
 	55,  // 99: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	75,  // 100: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	76,  // 100: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
 	53,  // 101: millrace.work.v1.BookmarkDraft.replaced_runs:type_name -> millrace.work.v1.BookmarkRun
 	56,  // 102: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
 	16,  // 103: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
@@ -7377,31 +7478,32 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	59,  // 107: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
 	59,  // 108: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
 	16,  // 109: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	81,  // 110: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	82,  // 110: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
 	9,   // 111: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
 	16,  // 112: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
 	7,   // 113: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	82,  // 114: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	83,  // 114: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
 	8,   // 115: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	83,  // 116: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	16,  // 117: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	65,  // 118: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	76,  // 119: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	76,  // 120: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	16,  // 121: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	16,  // 122: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	76,  // 123: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	84,  // 124: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	69,  // 125: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	16,  // 126: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	16,  // 127: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	17,  // 128: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
-	56,  // 129: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	130, // [130:130] is the sub-list for method output_type
-	130, // [130:130] is the sub-list for method input_type
-	130, // [130:130] is the sub-list for extension type_name
-	130, // [130:130] is the sub-list for extension extendee
-	0,   // [0:130] is the sub-list for field type_name
+	63,  // 116: millrace.work.v1.FunctionStep.json_rows:type_name -> millrace.work.v1.JsonRows
+	84,  // 117: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	16,  // 118: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	66,  // 119: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	77,  // 120: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	77,  // 121: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	16,  // 122: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	16,  // 123: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	77,  // 124: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	85,  // 125: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	70,  // 126: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	16,  // 127: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	16,  // 128: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	17,  // 129: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	56,  // 130: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	131, // [131:131] is the sub-list for method output_type
+	131, // [131:131] is the sub-list for method input_type
+	131, // [131:131] is the sub-list for extension type_name
+	131, // [131:131] is the sub-list for extension extendee
+	0,   // [0:131] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -7439,7 +7541,7 @@ func file_millrace_work_v1_plan_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   67,
+			NumMessages:   68,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

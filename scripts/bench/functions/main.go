@@ -36,6 +36,26 @@ func hashLine(_ context.Context, line []byte, emit func(string)) error {
 	return nil
 }
 
+// event is a record of the large JSON file.
+type event struct {
+	ID   uint32    `json:"id"`
+	Time time.Time `json:"time"`
+	Kind string    `json:"kind"`
+	User struct {
+		Name  string `json:"name"`
+		IsNew bool   `json:"new"`
+	} `json:"user"`
+	Amount int64   `json:"amount"`
+	Price  float64 `json:"price"`
+	Note   string  `json:"note"`
+}
+
+func doubleAmount(_ context.Context, e event, emit func(event)) error {
+	e.Amount *= 2
+	emit(e)
+	return nil
+}
+
 // runLoggedTask waits for 20 ms, and logs when it begins and when it ends. Two input lines simulate faults: for
 // "task kills" it exits the process, and for "task hangs" it never returns.
 func runLoggedTask(_ context.Context, line string, emit func(string)) error {
@@ -144,5 +164,6 @@ func emitSquare(_ context.Context, line string, emit func(string)) error {
 func main() {
 	cli.Main(worker.Keyed("words", emitWords, add), worker.Map("sha", hashLine), worker.Map("task", runLoggedTask),
 		worker.Batch("nothing", ignoreBatch), worker.Map("clock", emitCurrentTime), worker.Map("square", emitSquare),
+		worker.Map("events", doubleAmount),
 		worker.Map("sleep", sleepForLine), worker.Map("thousands", emitMultiplesOf1000), worker.Keyed("sleep-and-count", sleepAndCount, add))
 }

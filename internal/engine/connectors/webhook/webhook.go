@@ -317,13 +317,13 @@ func (w *Webhook) parseRows(r *sink.EpochResults) (rows []keyedRow, err error) {
 	identities := slices.Collect(bytes.Lines(identityText))
 	for line := range bytes.Lines(text) {
 		row := keyedRow{rowJSON: bytes.Clone(bytes.TrimSpace(line)), rowIdentity: bytes.TrimSpace(identities[len(rows)])}
-		row.keyJSON, err = w.extractKey(row.rowJSON)
-		if err != nil {
-			return nil, err
-		}
 		row.keyIdentity, err = w.extractKey(row.rowIdentity)
 		if err != nil {
 			return nil, err
+		}
+		row.keyJSON, err = w.extractKey(row.rowJSON)
+		if err != nil { // a Go struct's JSON may omit a column that the identity has
+			row.keyJSON = row.keyIdentity
 		}
 		rows = append(rows, row)
 	}

@@ -40,7 +40,7 @@ type recordCaller[R any] struct {
 	*attemptState
 	ctx              context.Context
 	userFunc         func(R) error
-	results          emitBuffer
+	results          callResults
 	lastCallDuration time.Duration // how long the latest call took; 0 if it wasn't timed (see undoableCallsPerInterval)
 	startsWithRetry  bool          // the batch begins with a retry
 
@@ -56,7 +56,7 @@ type recordCaller[R any] struct {
 }
 
 // callForEachRecord calls f for each record, until the batch ends or stops.
-func callForEachRecord[R any](ctx context.Context, attempt *attemptState, read recordReader[R], results emitBuffer, f func(R) error) error {
+func callForEachRecord[R any](ctx context.Context, attempt *attemptState, read recordReader[R], results callResults, f func(R) error) error {
 	c := &recordCaller[R]{attemptState: attempt, ctx: ctx, userFunc: f, results: results}
 	c.slowCallTimer = time.AfterFunc(processor.SlowCallThreshold, c.reportSlowCall)
 	defer c.slowCallTimer.Stop()

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"reflect"
+	"slices"
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -17,8 +18,9 @@ import (
 // fieldColumn describes how a struct field, or a value that is not a struct, maps to a column.
 type fieldColumn struct {
 	name         string
-	isOptional   bool    // the input may lack this column
-	structOffset uintptr // the field's offset in bytes from the start of the outermost struct
+	isOptional   bool         // the input may lack this column
+	goType       reflect.Type // the type of the field or the value
+	structOffset uintptr      // the field's offset in bytes from the start of the outermost struct
 	columnCodec
 }
 
@@ -40,63 +42,97 @@ func toProtoColumns(columns []fieldColumn) (described []*workpb.Column) {
 	return described
 }
 
-// structColumns returns a column for each exported field of a struct, and of the structs that it embeds.
+// structColumns returns a column for each field that encoding/json would write for a struct.
 func structColumns(t reflect.Type) ([]fieldColumn, error) {
-	var columns []fieldColumn
-	seen := map[string]bool{}
-	for _, f := range reflect.VisibleFields(t) {
-		name, optional, ok := fieldColumnName(f)
-		if !ok {
-			continue
-		}
-
-		c := fieldColumn{name: name, isOptional: optional || f.Type.Kind() == reflect.Pointer, columnCodec: codecForType(f.Type)}
-
-		// Add up the offsets along the path through the embedded structs.
-		outer := t
-		for _, i := range f.Index {
-			if outer.Kind() != reflect.Struct {
-				return nil, fmt.Errorf("%v embeds a pointer: embed the struct itself", t)
-			}
-			c.structOffset += outer.Field(i).Offset
-			outer = outer.Field(i).Type
-		}
-
-		if seen[sqlname.FoldCase(name)] {
-			return nil, fmt.Errorf("%v has two fields for the column %s", t, name)
-		}
-		columns = append(columns, c)
-		seen[sqlname.FoldCase(name)] = true
-	}
-	if len(columns) == 0 {
+	fields := slices.DeleteFunc(jsonFields(t), func(f structField) bool {
+		_, _, hasColumn := f.columnName()
+		return !hasColumn
+	})
+	if len(fields) == 0 {
 		return nil, fmt.Errorf("%v has no exported field", t)
+	}
+
+	columns := make([]fieldColumn, len(fields))
+	for i, f := range fields {
+		columns[i] = newFieldColumn(t, f)
+	}
+
+	// Unlike keys, the names of columns ignore case. If a field's name differs only in case from that of a field which
+	// is less deeply embedded, it gets a suffix.
+	for i, f := range fields {
+		for _, other := range fields {
+			name, _, _ := other.columnName()
+			switch {
+			case slices.Equal(f.Index, other.Index), !sqlname.Equal(name, columns[i].name):
+			case len(other.Index) == len(f.Index):
+				return nil, fmt.Errorf("%v has two fields for the column %s: rename one in a tag", t, name)
+			case len(other.Index) < len(f.Index):
+				columns[i].name = textreader.DeduplicateNames(append(columnNames(columns), columns[i].name))[len(columns)]
+				columns[i].isOptional = true
+			}
+		}
 	}
 	return columns, nil
 }
 
-// interfaceColumnNames returns the columns of a record type's fields that are interfaces.
-func interfaceColumnNames[R any]() (names []string) {
-	t := reflect.TypeFor[R]()
-	if t.Kind() != reflect.Struct {
-		return nil
-	}
-	for _, f := range reflect.VisibleFields(t) {
-		if name, _, ok := fieldColumnName(f); ok && f.Type.Kind() == reflect.Interface {
-			names = append(names, name)
+func columnNames(columns []fieldColumn) []string { return format.ColumnNames(toProtoColumns(columns)) }
+
+// newFieldColumn returns the column for a field of the struct t.
+func newFieldColumn(t reflect.Type, f structField) fieldColumn {
+	name, mayBeOmitted, _ := f.columnName()
+	c := fieldColumn{name: name, goType: f.Type, isOptional: mayBeOmitted || f.Type.Kind() == reflect.Pointer, columnCodec: codecForType(f.Type)}
+	c.isNullable = c.isNullable || mayBeOmitted
+
+	// Go from the field outwards through the embedded structs.
+	for depth := len(f.Index); depth > 0; depth-- {
+		step := t.FieldByIndex(f.Index[:depth])
+		if depth < len(f.Index) && step.Type.Kind() == reflect.Pointer {
+			c.columnCodec = newPointerCodec(step.Type.Elem(), c.structOffset, c.columnCodec)
+			c.structOffset = 0
+			c.isOptional = true
 		}
+		c.structOffset += step.Offset
 	}
-	return names
+	return c
 }
 
-// fieldColumnName returns the column name for a struct field, from its json tag, its csv tag or its own name. A field
-// with omitempty or omitzero is optional. ok is false if the field has no column.
-func fieldColumnName(f reflect.StructField) (name string, optional, ok bool) {
-	tag, tagged := f.Tag.Lookup("json")
-	if !tagged {
+// columnName returns the name of a field's column, from its json tag, its csv tag or its own name. mayBeOmitted is true
+// if that tag has omitempty or omitzero. ok is false if the tag excludes the field.
+func (f structField) columnName() (name string, mayBeOmitted, ok bool) {
+	tag, hasJSONTag := f.Tag.Lookup("json")
+	if !hasJSONTag {
 		tag = f.Tag.Get("csv")
 	}
 	name, options, _ := strings.Cut(tag, ",")
-	embedded := f.Anonymous && f.Type.Kind() == reflect.Struct
-	hasColumn := f.IsExported() && !embedded && name != "-"
-	return cmp.Or(name, f.Name), strings.Contains(options, "omit"), hasColumn
+	isExcluded := tag == "-" || name == "-" && !hasJSONTag
+	return cmp.Or(name, f.Name), strings.Contains(options, "omit"), !isExcluded
+}
+
+// flatStructColumns returns a struct's columns by Go's own rules for embedding: every embedded struct contributes its
+// fields, whatever its tag says. Stored plans and existing outputs have these columns, so they must never change. The
+// result is nil if the struct has no such form.
+func flatStructColumns(t reflect.Type) (columns []fieldColumn) {
+	for _, f := range reflect.VisibleFields(t) {
+		if !hasFlatColumn(f) {
+			continue
+		}
+		for depth := 1; depth < len(f.Index); depth++ {
+			if t.FieldByIndex(f.Index[:depth]).Type.Kind() == reflect.Pointer {
+				return nil
+			}
+		}
+
+		c := newFieldColumn(t, structField{StructField: f})
+		if slices.ContainsFunc(columns, func(other fieldColumn) bool { return sqlname.Equal(other.name, c.name) }) {
+			return nil
+		}
+		columns = append(columns, c)
+	}
+	return columns
+}
+
+func hasFlatColumn(f reflect.StructField) bool {
+	name, _, _ := structField{StructField: f}.columnName()
+	isEmbeddedStruct := f.Anonymous && f.Type.Kind() == reflect.Struct
+	return f.IsExported() && !isEmbeddedStruct && name != "-"
 }

@@ -42,7 +42,7 @@ type columnCodec struct {
 // cellDecoder reads one row of a column, and stores the value at p. p must point to a zero value.
 type cellDecoder func(row int, p unsafe.Pointer) error
 
-var errUnexpectedNull = errors.New("is null; make the field a pointer to allow that")
+var errUnexpectedNull = errors.New("is null; to allow that, use a pointer, or omitempty if null means zero")
 
 // newNullCheckingDecoder returns the decoder for a column, with a check for NULL.
 func (c columnCodec) newNullCheckingDecoder(from arrow.Array) cellDecoder {
@@ -100,7 +100,7 @@ func codecForType(t reflect.Type) columnCodec {
 		timestamp := &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}
 		return columnCodec{arrowType: timestamp, appendValue: appendTime, newDecoder: newTimeDecoder}
 	case t.Kind() == reflect.Pointer:
-		return newPointerCodec(t.Elem())
+		return newPointerCodec(t.Elem(), 0, codecForType(t.Elem()))
 	case reflect.PointerTo(t).Implements(textUnmarshalerType) && reflect.PointerTo(t).Implements(textMarshalerType):
 		return newTextMarshalCodec(t)
 	case t.Implements(reflect.TypeFor[json.Marshaler]()): // use its JSON encoding below, even if it is a number or a string
@@ -129,7 +129,14 @@ func codecForType(t reflect.Type) columnCodec {
 
 // newJSONCodec returns the codec for a type that is stored as JSON. It also reads lists and structs.
 func newJSONCodec(t reflect.Type) columnCodec {
-	codec := newMarshalCodec(t, arrow.BinaryTypes.String, json.Marshal, func(v any, text []byte) error { return json.Unmarshal(text, v) })
+	nulls := newNullRule(t, map[reflect.Type]*nullRule{})
+	unmarshal := func(v any, text []byte) error {
+		if err := json.Unmarshal(text, v); err != nil {
+			return err
+		}
+		return nulls.check(text)
+	}
+	codec := newMarshalCodec(t, arrow.BinaryTypes.String, marshalUnchanged, unmarshal)
 	codec.jsonShape = describeJSONShape(t, map[reflect.Type]int{})
 	codec.isNullable = t.Kind() == reflect.Slice || t.Kind() == reflect.Map || t.Kind() == reflect.Interface
 
@@ -143,7 +150,7 @@ func newJSONCodec(t reflect.Type) columnCodec {
 			if err != nil {
 				return err
 			}
-			return json.Unmarshal(text, reflect.NewAt(t, p).Interface())
+			return unmarshal(reflect.NewAt(t, p).Interface(), text)
 		}
 	}
 	return codec
@@ -193,15 +200,15 @@ func newNumberCodec[T signed | unsigned | ~float32 | ~float64, Stored arrow.Nume
 	}
 }
 
-// newPointerCodec returns the codec for a pointer to t. A nil pointer corresponds to NULL.
-func newPointerCodec(t reflect.Type) columnCodec {
-	codec := codecForType(t)
+// newPointerCodec returns the codec for a pointer to t, given the codec for the value at an offset within t. A nil
+// pointer corresponds to NULL. The columns of an embedded struct share one pointer.
+func newPointerCodec(t reflect.Type, offset uintptr, codec columnCodec) columnCodec {
 	return columnCodec{
 		arrowType: codec.arrowType,
 		jsonShape: codec.jsonShape,
 		appendValue: func(to array.Builder, p unsafe.Pointer) error {
 			if v := *(*unsafe.Pointer)(p); v != nil {
-				return codec.appendValue(to, v)
+				return codec.appendValue(to, unsafe.Add(v, offset))
 			}
 			to.AppendNull()
 			return nil
@@ -209,8 +216,11 @@ func newPointerCodec(t reflect.Type) columnCodec {
 		newDecoder: func(from arrow.Array) cellDecoder {
 			decode := codec.newDecoder(from)
 			return func(row int, p unsafe.Pointer) error {
-				*(*unsafe.Pointer)(p) = reflect.New(t).UnsafePointer()
-				return decode(row, *(*unsafe.Pointer)(p))
+				pointer := (*unsafe.Pointer)(p)
+				if *pointer == nil {
+					*pointer = reflect.New(t).UnsafePointer()
+				}
+				return decode(row, unsafe.Add(*pointer, offset))
 			}
 		},
 		isNullable: true,
@@ -291,6 +301,9 @@ func typeMismatchError(err error, text, wanted string) error {
 func newIntegerDecoder[T signed | unsigned](from arrow.Array) cellDecoder {
 	if integer := format.IntGetter(from); integer != nil {
 		return func(row int, p unsafe.Pointer) error { return storeIntegerIfFits[T](integer(row), p) }
+	}
+	if c, ok := from.(*array.Duration); ok { // count its units, as a query over Parquet does
+		return func(row int, p unsafe.Pointer) error { return storeIntegerIfFits[T](int64(c.Value(row)), p) }
 	}
 	if c, ok := from.(*array.Uint64); ok {
 		return func(row int, p unsafe.Pointer) error { return storeIntegerIfFits[T](c.Value(row), p) }

@@ -44,7 +44,8 @@ func (k *keyedFunction[R, K, V]) mapToExchange(ctx context.Context, attempt *att
 // result. The values of each key arrive in source order.
 func (k *keyedFunction[R, K, V]) reduceKeyRange(ctx context.Context, attempt *attemptState) error {
 	o := k.aggregatorOptions(attempt)
-	o.ResultLayout = k.resultLayout
+	layout, write := k.result.newWriter(attempt)
+	o.ResultLayout = layout
 	aggregator := k.acquireAggregator(o)
 	defer k.releaseAggregator(aggregator)
 
@@ -58,8 +59,8 @@ func (k *keyedFunction[R, K, V]) reduceKeyRange(ctx context.Context, attempt *at
 	}
 
 	// Write an empty batch first, so that later steps learn the columns even if this range has no keys.
-	if err := attempt.out.WriteRecords(k.emptyResultBatch()); err != nil {
+	if err := write(newEmptyResult(layout)); err != nil {
 		return err
 	}
-	return aggregator.Finish(ctx, attempt.out.WriteRecords)
+	return aggregator.Finish(ctx, write)
 }

@@ -3,10 +3,10 @@ package function
 import (
 	"context"
 	"errors"
-	"fmt"
 	"reflect"
 	"strings"
 	"sync"
+	"unicode/utf8"
 	"unsafe"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -29,36 +29,22 @@ type keyedFunction[R any, K Key, V any] struct {
 	userFunc    func(ctx context.Context, record R, emit func(K, V)) error
 	combine     func(a, b V) V
 
-	codec          extsort.Codec[V]
-	resultLayout   *extsort.ResultLayout[V] // the columns of the final result
-	aggregatorPool sync.Pool                // idle *extsort.Aggregator values, kept to reuse their memory
+	codec               extsort.Codec[V]
+	intermediateColumns []fieldColumn // the columns of the values between stages
+	result              *keyedResult[V]
+	aggregatorPool      sync.Pool // idle *extsort.Aggregator values, kept to reuse their memory
 }
 
-// initEncoding determines how keys and values are converted to columns, and returns the columns of the values
-// between stages, and those of the result.
-func (k *keyedFunction[R, K, V]) initEncoding() (intermediate, result []fieldColumn, _ error) {
+// initEncoding determines how keys and values are converted to columns.
+func (k *keyedFunction[R, K, V]) initEncoding() error {
 	v, err := newValueEncoding[V]()
 	if err != nil {
-		return nil, nil, err
+		return err
 	}
-
-	keyType, keys := newKeyColumnBuilder[K]()
 	k.codec = v.intermediateCodec
-	k.resultLayout = &extsort.ResultLayout[V]{
-		KeyField:     arrow.Field{Name: "key", Type: keyType},
-		EncodeKeys:   keys,
-		ValueFields:  toArrowFields(v.resultColumns),
-		EncodeValues: v.encodeResult,
-	}
-
-	result = []fieldColumn{{name: "key", columnCodec: columnCodec{arrowType: keyType}}}
-	for _, c := range v.resultColumns {
-		if c.name == "key" {
-			return nil, nil, fmt.Errorf("a field of the value has the column name key, which is reserved for the key: give it another name in a tag")
-		}
-		result = append(result, c)
-	}
-	return v.intermediateColumns, result, nil
+	k.intermediateColumns = v.intermediateColumns
+	k.result, err = newKeyedResult[K](v)
+	return err
 }
 
 func (k *keyedFunction[R, K, V]) aggregatorOptions(attempt *attemptState) extsort.Options[V] {
@@ -78,68 +64,123 @@ func (k *keyedFunction[R, K, V]) mapAndAggregate(ctx context.Context, attempt *a
 	aggregator := k.acquireAggregator(k.aggregatorOptions(attempt))
 	defer k.releaseAggregator(aggregator)
 
-	r := &keyedEmitBuffer[K, V]{ctx: ctx, write: write, aggregator: aggregator, addToAggregator: newKeyedEmitFunc[K](aggregator)}
-	hold := r.addPending
-	err := callForEachRecord(ctx, attempt, k.readRecords, r, func(record R) error {
-		r.addedBeforeCall = aggregator.AddedCount()
-		if !attempt.isCallUndoable {
-			return k.userFunc(ctx, record, r.addToAggregator)
-		}
-
-		err := k.userFunc(ctx, record, hold)
-		// Keep the held values, so that a bad record's values fail the job as they do in an ordinary call.
+	buffer := newKeyedEmitBuffer[K](ctx, attempt, k.intermediateColumns, aggregator, write)
+	e := &emitter[keyValue[K, V]]{attempt: attempt, buffer: buffer}
+	emit := func(key K, value V) { e.emit(keyValue[K, V]{key, value}) }
+	err := callForEachRecord(ctx, attempt, k.readRecords, e, func(record R) error {
+		err := k.userFunc(ctx, record, emit)
+		// Keep the values of a record that the function calls bad, so that they fail the job as they do in a fast call.
 		// Otherwise the outcome would depend on timing.
-		if _, isBad := errors.AsType[*BadRecord](err); isBad {
-			unwindOnError(r.commitCall())
+		if _, isBad := errors.AsType[*BadRecord](err); isBad && e.badValue == nil {
+			unwindOnError(buffer.addPendingToAggregator())
 		}
-		return err
+		return e.callOutcome(err)
 	})
 	if err != nil {
 		return err
 	}
-	return r.flush()
+	return e.flush()
 }
 
-// keyedEmitBuffer aggregates emitted values by key. A value can't be taken back once it is combined with other values.
-// So if a call must be undoable (see undoableCallsPerInterval), its values are held back until it ends.
+type keyValue[K Key, V any] struct {
+	key   K
+	value V
+}
+
+// keyedEmitBuffer aggregates emitted values by key. A value can't be taken back once it is combined with other values,
+// so a call's values are held back until it ends. That is skipped for a fast call (see undoableCallsPerInterval), unless
+// one of its values may turn out to be bad.
 type keyedEmitBuffer[K Key, V any] struct {
 	ctx             context.Context
+	attempt         *attemptState
 	write           func(arrow.RecordBatch) error
 	aggregator      *extsort.Aggregator[V]
 	addToAggregator func(K, V)
 	addedBeforeCall int64 // the number of values added before the current call
-	pendingKeys     []K
-	pendingValues   []V
+
+	hasStringKeys bool
+	checksKeys    bool
+	// checkedColumns are the parts of a value whose text must be valid UTF-8.
+	checkedColumns []fieldColumn
+
+	pending []keyValue[K, V]
+	// pendingKeyText holds copies of the pending string keys, which may point into a buffer that the function reuses.
+	pendingKeyText []byte
 }
 
 // maxPendingValues limits how many values of one call are held.
 const maxPendingValues = 1 << 16
 
-func (r *keyedEmitBuffer[K, V]) addPending(key K, value V) {
-	// Copy a string key, because it may point into a buffer that the function reuses.
-	if reflect.TypeFor[K]().Kind() == reflect.String {
-		text := (*string)(unsafe.Pointer(&key))
-		*text = strings.Clone(*text)
+func newKeyedEmitBuffer[K Key, V any](
+	ctx context.Context, attempt *attemptState, columns []fieldColumn, aggregator *extsort.Aggregator[V], write func(arrow.RecordBatch) error,
+) *keyedEmitBuffer[K, V] {
+	r := &keyedEmitBuffer[K, V]{
+		ctx: ctx, attempt: attempt, write: write, aggregator: aggregator, addToAggregator: newKeyedEmitFunc[K](aggregator),
+		addedBeforeCall: aggregator.AddedCount(), hasStringKeys: reflect.TypeFor[K]().Kind() == reflect.String,
 	}
-	r.pendingKeys = append(r.pendingKeys, key)
-	r.pendingValues = append(r.pendingValues, value)
-	if len(r.pendingKeys) == maxPendingValues {
-		unwindOnError(r.commitCall())
+	r.checksKeys = r.hasStringKeys && attempt.step.GetChecksUtf8()
+	for _, c := range columns {
+		// Nested values travel as JSON, so their strings must be valid whatever the output is.
+		hasNestedText := strings.Contains(c.jsonShape, reflect.String.String())
+		isText := c.jsonShape == "" && c.arrowType.ID() == arrow.STRING
+		if hasNestedText || isText && attempt.step.GetChecksUtf8() {
+			r.checkedColumns = append(r.checkedColumns, c)
+		}
 	}
+	return r
 }
 
-func (r *keyedEmitBuffer[K, V]) commitCall() error {
-	for i, key := range r.pendingKeys {
-		r.addToAggregator(key, r.pendingValues[i])
+func (r *keyedEmitBuffer[K, V]) add(pair keyValue[K, V]) error {
+	if !r.attempt.isCallUndoable && !r.checksKeys && r.checkedColumns == nil {
+		r.addToAggregator(pair.key, pair.value)
+		return nil
 	}
-	r.pendingKeys = r.pendingKeys[:0]
-	r.pendingValues = r.pendingValues[:0]
+
+	r.pending = append(r.pending, pair)
+	held := &r.pending[len(r.pending)-1]
+	if r.hasStringKeys {
+		key := (*string)(unsafe.Pointer(&held.key))
+		if r.checksKeys && !utf8.ValidString(*key) {
+			return newBadValueError("key", errInvalidUTF8)
+		}
+		start := len(r.pendingKeyText)
+		r.pendingKeyText = append(r.pendingKeyText, *key...)
+		*key = unsafe.String(unsafe.SliceData(r.pendingKeyText[start:]), len(*key))
+	}
+	for i := range r.checkedColumns {
+		c := &r.checkedColumns[i]
+		if new(invalidTextSearch).finds(reflect.NewAt(c.goType, unsafe.Add(unsafe.Pointer(&held.value), c.structOffset)).Elem(), 0) {
+			return newBadValueError(c.name, errInvalidUTF8)
+		}
+	}
+
+	if len(r.pending) == maxPendingValues {
+		return r.addPendingToAggregator()
+	}
+	return nil
+}
+
+func (r *keyedEmitBuffer[K, V]) addPendingToAggregator() error {
+	for i := range r.pending {
+		r.addToAggregator(r.pending[i].key, r.pending[i].value)
+	}
+	r.dropPending()
 	return r.aggregator.Err()
 }
 
+func (r *keyedEmitBuffer[K, V]) dropPending() {
+	r.pending = r.pending[:0]
+	r.pendingKeyText = r.pendingKeyText[:0]
+}
+
+func (r *keyedEmitBuffer[K, V]) commitCall() error {
+	err := r.addPendingToAggregator()
+	r.addedBeforeCall = r.aggregator.AddedCount()
+	return err
+}
+
 func (r *keyedEmitBuffer[K, V]) rollBackCall() bool {
-	r.pendingKeys = r.pendingKeys[:0]
-	r.pendingValues = r.pendingValues[:0]
+	r.dropPending()
 	return r.aggregator.AddedCount() == r.addedBeforeCall
 }
 
@@ -162,18 +203,14 @@ func (k *keyedFunction[R, K, V]) releaseAggregator(aggregator *extsort.Aggregato
 	k.aggregatorPool.Put(aggregator)
 }
 
-// emptyResultBatch returns an empty batch with the result's columns.
-func (k *keyedFunction[R, K, V]) emptyResultBatch() arrow.RecordBatch {
-	return processor.NewEmptyBatch(arrow.NewSchema(append([]arrow.Field{k.resultLayout.KeyField}, k.resultLayout.ValueFields...), nil))
-}
-
 // newMergePhase returns the phase that merges sorted streams. If reduce is set, the phase writes the final result.
 // Otherwise it writes another sorted stream.
 func (k *keyedFunction[R, K, V]) newMergePhase(reduce bool) phaseFunc {
 	return func(ctx context.Context, attempt *attemptState) error {
 		o := k.aggregatorOptions(attempt)
+		write := attempt.out.WriteRecords
 		if reduce {
-			o.ResultLayout = k.resultLayout
+			o.ResultLayout, write = k.result.newWriter(attempt)
 		}
 
 		var inputs []processor.Records
@@ -187,14 +224,14 @@ func (k *keyedFunction[R, K, V]) newMergePhase(reduce bool) phaseFunc {
 		wrote := false
 		err := extsort.Merge(ctx, inputs, o, func(batch arrow.RecordBatch) error {
 			wrote = true
-			return attempt.out.WriteRecords(batch)
+			return write(batch)
 		})
 		if err != nil || wrote || !reduce {
 			return err
 		}
 
 		// The result is empty, but later steps still need its columns.
-		return attempt.out.WriteRecords(k.emptyResultBatch())
+		return write(newEmptyResult(o.ResultLayout))
 	}
 }
 

@@ -15,6 +15,10 @@ type lenientTime time.Time
 
 // UnmarshalJSON parses a time. JSON null leaves the value unchanged.
 func (lt *lenientTime) UnmarshalJSON(data []byte) error {
+	if (*time.Time)(lt).UnmarshalJSON(data) == nil { // RFC 3339 is the usual format, and has a much faster parser
+		return nil
+	}
+
 	var text *string
 	if err := json.Unmarshal(data, &text); err != nil || text == nil {
 		return err

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"slices"
 	"sync/atomic"
 	"time"
 	"unsafe"
@@ -16,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	text "github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/engine/source"
 )
 
 // This file reads a batch's records for a Go function. Text is split into records without copying (readText), and other
@@ -50,10 +51,13 @@ func (b *BadRecord) Error() string { return b.Reason }
 
 // newRecordReader returns the reader for records of type R, and the columns of these records. The columns are nil if
 // the records are text.
-func newRecordReader[R any]() (recordReader[R], []*workpb.Column, error) {
+func newRecordReader[R any]() (recordReader[R], []fieldColumn, error) {
 	switch t := reflect.TypeFor[R](); {
 	case t.Kind() == reflect.String, t == reflect.TypeFor[[]byte]():
 		return func(ctx context.Context, attempt *attemptState, each func(R) error) error {
+			if t.Kind() != reflect.String && attempt.step.GetPassesContent() {
+				return attempt.readFileContents(ctx, func(content []byte) error { return each(*(*R)(unsafe.Pointer(&content))) })
+			}
 			// The cast also works for strings, because a string header has the same layout as the start of a slice
 			// header.
 			return attempt.readText(ctx, t.Kind() == reflect.String, func(line []byte) error { return each(*(*R)(unsafe.Pointer(&line))) })
@@ -148,6 +152,20 @@ func (s *attemptState) readRows(ctx context.Context, bind func(arrow.RecordBatch
 		}
 	}
 	return nil
+}
+
+// readFileContents calls `each` with the content of every record, which is a whole file.
+func (s *attemptState) readFileContents(ctx context.Context, each func(content []byte) error) error {
+	return s.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) {
+		var contents interface{ Value(int) []byte }
+		if at := format.FieldIndex(batch.Schema(), source.ContentColumn); at >= 0 {
+			contents, _ = batch.Column(at).(interface{ Value(int) []byte })
+		}
+		if contents == nil {
+			return nil, processor.Fatal("function %s takes the content of files, but its input has only %s", s.functionName, format.FormatSchema(batch.Schema()))
+		}
+		return func(row int) error { return each(slices.Clip(contents.Value(row))) }, nil
+	})
 }
 
 // readText calls `each` with the text of every record, without its line ending. Rows are converted to JSON. If

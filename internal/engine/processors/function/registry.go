@@ -5,6 +5,9 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // maxNameBytes is the longest name of a function, in bytes.
@@ -47,6 +50,17 @@ func (r *Registry) add(f Function) error {
 func (r *Registry) Lookup(name string) (Info, bool) {
 	f, ok := r.functionsByName[name]
 	return f.info, ok
+}
+
+// ForStage returns the registry with the variant of each function that a stage's plan requires. See Info.Flat.
+func (r *Registry) ForStage(stage *workpb.StagePlan) *Registry {
+	chosen := &Registry{functionsByName: maps.Clone(r.functionsByName)}
+	for name, f := range r.functionsByName {
+		if f.flat != nil && slices.Contains(stage.GetRequires(), protocol.FunctionRequirement(name, f.flat.info.Signature)) {
+			chosen.functionsByName[name] = *f.flat
+		}
+	}
+	return chosen
 }
 
 // Names lists the functions, sorted.

@@ -28,7 +28,11 @@ func New(step *workpb.FunctionStep, functions *Registry) processor.Step {
 		if run == nil {
 			return processor.Fatal("this worker's binary has no function %q with a phase %v", step.GetName(), step.GetPhase())
 		}
+		functionCtx, abort := context.WithCancelCause(ctx)
+		defer abort(nil)
 		attempt := &attemptState{
+			step:           step,
+			abort:          abort,
 			functionName:   step.GetName(),
 			Attempt:        a,
 			in:             in,
@@ -46,7 +50,7 @@ func New(step *workpb.FunctionStep, functions *Registry) processor.Step {
 					done <- processor.Fatal("function %s called runtime.Goexit, as t.Fatal does: return an error instead", attempt.functionName)
 				}
 			}()
-			done <- attempt.runCatchingPanics(func() error { return run(ctx, attempt) })
+			done <- attempt.runCatchingPanics(func() error { return run(functionCtx, attempt) })
 			returned = true
 		}()
 
@@ -81,9 +85,12 @@ func growStack(i int) byte {
 // attemptState is the state of one attempt at a batch. Each phase of a function receives it.
 type attemptState struct {
 	*processor.Attempt
+	step         *workpb.FunctionStep
 	functionName string
 	in           processor.Input
 	out          outputGate
+	// abort ends the function's context.
+	abort context.CancelCauseFunc
 	// hasLoggedRetry means that the step has already logged a failed call. Logging later failures would flood the log.
 	hasLoggedRetry *atomic.Bool
 	// hasSucceeded means that a call of the step has succeeded, in any batch.

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // ReadSideTable returns the records of the named side table of a batch.
@@ -20,6 +21,7 @@ func ReadSideTable[T, R any](batch *Input[R], name string) (records []T, _ error
 	}
 
 	attempt := &attemptState{functionName: batch.attempt.functionName, Attempt: tables[at].NewReadAttempt(), in: tables[at].Input}
+	attempt.step = &workpb.FunctionStep{PassesContent: attempt.in.IsRecordPerFile}
 	err = read(batch.ctx, attempt, func(record T) error {
 		if text, ok := any(record).([]byte); ok { // copy the text, because the reader reuses its memory
 			record = any(bytes.Clone(text)).(T)

@@ -3,7 +3,6 @@ package function
 import (
 	"cmp"
 	"crypto/sha256"
-	"encoding/json"
 	"fmt"
 	"maps"
 	"reflect"
@@ -37,7 +36,7 @@ func computeSignature(kind string, columnLists ...[]fieldColumn) string {
 // silently drop it when it combines values, so the shape is part of the signature. The map seen numbers the named
 // types, which ends the recursion for types that contain themselves.
 func describeJSONShape(t reflect.Type, seen map[reflect.Type]int) string {
-	if p := reflect.PointerTo(t); p.Implements(reflect.TypeFor[json.Marshaler]()) || p.Implements(textMarshalerType) {
+	if hasJSONMarshaler(t) {
 		return "custom"
 	}
 	if number, isNumber := numberCodecsByKind[t.Kind()]; isNumber {

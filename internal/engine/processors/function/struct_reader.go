@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"reflect"
+	"slices"
 	"strings"
 	"unicode/utf8"
 	"unsafe"
@@ -15,26 +16,56 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// newStructReader returns a reader that decodes records into structs. It matches columns to struct fields by name.
-func newStructReader[R any](t reflect.Type) (recordReader[R], []*workpb.Column, error) {
+// newStructReader returns a reader that decodes records into structs, and the columns that it may read. It matches
+// columns to struct fields by name.
+func newStructReader[R any](t reflect.Type) (recordReader[R], []fieldColumn, error) {
 	columns, err := structColumns(t)
+	flat := flatStructColumns(t)
+	if err != nil && flat == nil {
+		return nil, nil, err
+	}
+	if err != nil {
+		columns = flat
+	}
+
+	nulls := newNullRule(t, map[reflect.Type]*nullRule{})
+	all := slices.Clone(columns)
+	for _, c := range flat {
+		if !slices.ContainsFunc(columns, func(other fieldColumn) bool { return sqlname.Equal(other.name, c.name) }) {
+			all = append(all, c)
+		}
+	}
 	return func(ctx context.Context, attempt *attemptState, each func(R) error) error {
 		if attempt.in.Format == pb.Format_FORMAT_JSON {
-			return readJSONStructs(ctx, attempt, each)
+			return readJSONStructs(ctx, attempt, nulls, each)
 		}
 		return attempt.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) {
+			// An embedded struct with a name in its tag is one nested column, but a table may also have its fields.
+			if flat != nil && countMatches(flat, batch.Schema()) > countMatches(columns, batch.Schema()) {
+				return bindStructColumns(attempt, flat, batch, each)
+			}
 			return bindStructColumns(attempt, columns, batch, each)
 		})
-	}, toProtoColumns(columns), err
+	}, all, nil
 }
 
-// readJSONStructs decodes JSON lines as encoding/json does, but also accepts times in DuckDB's format. It treats two
-// more kinds of line as bad records: null, which would give an empty record, and invalid UTF-8, which encoding/json
-// would silently replace.
-func readJSONStructs[R any](ctx context.Context, attempt *attemptState, each func(R) error) error {
+// countMatches returns how many of a struct's columns a schema has, or -1 if it lacks one that is required.
+func countMatches(columns []fieldColumn, schema *arrow.Schema) (n int) {
+	for _, c := range columns {
+		if format.FieldIndex(schema, c.name) >= 0 {
+			n++
+		} else if !c.isOptional {
+			return -1
+		}
+	}
+	return n
+}
+
+// readJSONStructs decodes JSON lines as encoding/json does, but also accepts times in DuckDB's format. A line is also
+// a bad record if encoding/json would silently change it, because it has invalid UTF-8 or a null that would become zero.
+func readJSONStructs[R any](ctx context.Context, attempt *attemptState, nulls *nullRule, each func(R) error) error {
 	if field := fieldNamedByCSVTag(reflect.TypeFor[R]()); field != "" {
 		return processor.Fatal("function %s: the input is JSON, but the field %s has only a csv tag: add a json tag with its key", attempt.functionName, field)
 	}
@@ -55,6 +86,9 @@ func readJSONStructs[R any](ctx context.Context, attempt *attemptState, each fun
 		if err := json.Unmarshal(line, reflect.NewAt(shape, unsafe.Pointer(&record)).Interface()); err != nil {
 			return &BadRecord{err.Error()}
 		}
+		if err := nulls.check(line); err != nil {
+			return &BadRecord{err.Error()}
+		}
 		return each(record)
 	})
 }
@@ -66,7 +100,8 @@ func fieldNamedByCSVTag(t reflect.Type) string {
 	}
 	for _, f := range reflect.VisibleFields(t) {
 		_, hasJSONTag := f.Tag.Lookup("json")
-		if name, _, ok := fieldColumnName(f); ok && !hasJSONTag && !sqlname.Equal(name, f.Name) {
+		name, _, _ := structField{StructField: f}.columnName()
+		if hasFlatColumn(f) && !hasJSONTag && !sqlname.Equal(name, f.Name) {
 			return f.Name
 		}
 	}

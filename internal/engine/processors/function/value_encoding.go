@@ -33,7 +33,7 @@ func newValueEncoding[V any]() (v valueEncoding[V], err error) {
 	t := reflect.TypeFor[V]()
 	_, marshals := any(new(V)).(encoding.BinaryMarshaler)
 	_, unmarshals := any(new(V)).(encoding.BinaryUnmarshaler)
-	columns := []fieldColumn{{name: scalarValueColumn, columnCodec: codecForType(t)}}
+	columns := []fieldColumn{{name: scalarValueColumn, goType: t, columnCodec: codecForType(t)}}
 	switch {
 	case marshals && unmarshals:
 		err = checkInheritedEncoding(t)
@@ -98,7 +98,7 @@ func checkPlainData(t reflect.Type, seen map[reflect.Type]bool) error {
 	}
 	switch t.Kind() {
 	case reflect.Map:
-		if key := reflect.Zero(t.Key()); key.Kind() != reflect.String && !key.CanInt() && !key.CanUint() {
+		if !isStringOrInteger(t.Key()) {
 			return fmt.Errorf("the keys of %v can't be encoded: use strings or integers; or %s", t, customCodecHint)
 		}
 		if err := checkPlainData(t.Key(), seen); err != nil {
@@ -122,8 +122,8 @@ func checkPlainFields(t reflect.Type, seen map[reflect.Type]bool) error {
 		if f.Anonymous {
 			return fmt.Errorf("%v embeds %v, whose fields may be hidden and lost: give that field a name; or %s", t, f.Type, customCodecHint)
 		}
-		name, _, ok := fieldColumnName(f)
-		if !ok {
+		name, _, ok := structField{StructField: f}.columnName()
+		if !ok || !f.IsExported() {
 			return fmt.Errorf("the field %v.%s would be lost: export it, without the tag \"-\"; or %s", t, f.Name, customCodecHint)
 		}
 		if taken[name] || taken[f.Name] {
@@ -176,7 +176,7 @@ func newColumnEncoder[V any](columns []fieldColumn) func([]V) ([]arrow.Array, er
 			b.Reserve(len(values))
 			for i := range values {
 				if err := c.appendValue(b, unsafe.Add(unsafe.Pointer(&values[i]), c.structOffset)); err != nil {
-					return nil, fmt.Errorf("column %s: %w", c.name, err)
+					return nil, newCombinedValueError(c.name, err)
 				}
 			}
 			arrays = append(arrays, b.NewArray())

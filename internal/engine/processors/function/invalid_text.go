@@ -1,0 +1,118 @@
+package function
+
+import (
+	"bytes"
+	"encoding"
+	"encoding/json"
+	"errors"
+	"reflect"
+	"unicode/utf8"
+	"unsafe"
+)
+
+// A Go string may hold any bytes, but JSON, Parquet and Arrow require UTF-8. This file finds the strings that
+// encoding/json would change.
+
+var errInvalidUTF8 = errors.New("has text that is not valid UTF-8; repair it with strings.ToValidUTF8, or use a []byte")
+
+// marshalUnchanged is like json.Marshal, but fails instead of replacing invalid UTF-8.
+func marshalUnchanged(v any) ([]byte, error) {
+	text, err := json.Marshal(v)
+	if err != nil {
+		return nil, err
+	}
+	return text, checkMarshalledText(text, v)
+}
+
+// checkMarshalledText fails if the JSON for v is not UTF-8, or if encoding/json has replaced bytes in it. That package
+// writes a replacement as an escape, but a genuine U+FFFD as it is. A json.RawMessage may contain the escape too,
+// so the value itself has the last word.
+func checkMarshalledText(text []byte, v any) error {
+	if !utf8.Valid(text) {
+		return errInvalidUTF8
+	}
+	if bytes.Contains(text, []byte(`\ufffd`)) && (&invalidTextSearch{callsMarshalText: true}).finds(reflect.ValueOf(v), 0) {
+		return errInvalidUTF8
+	}
+	return nil
+}
+
+// invalidTextSearch looks for invalid UTF-8 anywhere in a value.
+type invalidTextSearch struct {
+	callsMarshalText bool
+	visited          map[visitedPointer]bool
+}
+
+type visitedPointer struct {
+	address unsafe.Pointer
+	typ     reflect.Type
+}
+
+// maxSearchDepth ends the search in a slice or a map that contains itself. encoding/json decodes no deeper value.
+const maxSearchDepth = 10_000
+
+func (s *invalidTextSearch) finds(v reflect.Value, depth int) bool {
+	if depth > maxSearchDepth || !v.IsValid() {
+		return false
+	}
+	if s.callsMarshalText && marshalsInvalidText(v) {
+		return true
+	}
+
+	switch v.Kind() {
+	case reflect.String:
+		return !utf8.ValidString(v.String())
+	case reflect.Pointer:
+		return s.markVisited(v) && s.finds(v.Elem(), depth+1)
+	case reflect.Interface:
+		return s.finds(v.Elem(), depth+1)
+	case reflect.Slice, reflect.Array:
+		for i := range v.Len() {
+			if s.finds(v.Index(i), depth+1) {
+				return true
+			}
+		}
+	case reflect.Map:
+		for key, value := range v.Seq2() {
+			if s.finds(key, depth+1) || s.finds(value, depth+1) {
+				return true
+			}
+		}
+	case reflect.Struct:
+		// Include unexported fields, which a MarshalJSON method may encode.
+		for i := range v.NumField() {
+			if s.finds(v.Field(i), depth+1) && v.Type().Field(i).Tag.Get("json") != "-" {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// markVisited records a pointer, and returns false if it was recorded before.
+func (s *invalidTextSearch) markVisited(pointer reflect.Value) bool {
+	key := visitedPointer{pointer.UnsafePointer(), pointer.Type()}
+	if s.visited[key] {
+		return false
+	}
+	if s.visited == nil {
+		s.visited = map[visitedPointer]bool{}
+	}
+	s.visited[key] = true
+	return true
+}
+
+func marshalsInvalidText(v reflect.Value) bool {
+	if !v.CanInterface() || v.Kind() == reflect.Pointer || v.Kind() == reflect.Interface {
+		return false
+	}
+	if v.CanAddr() {
+		v = v.Addr()
+	}
+	marshaler, ok := reflect.TypeAssert[encoding.TextMarshaler](v)
+	if !ok {
+		return false
+	}
+	text, err := marshaler.MarshalText()
+	return err == nil && !utf8.Valid(text)
+}

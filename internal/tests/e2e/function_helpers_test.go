@@ -21,6 +21,27 @@ type keyValueRow struct {
 	V int64  `json:"v"`
 }
 
+type region struct {
+	Region string `json:"region"`
+}
+
+// taggedRow has fields whose JSON differs from the values in their columns.
+type taggedRow struct {
+	Line   string `json:"line"`
+	region `json:"place"`
+	Bytes  []byte `json:"bytes"`
+	Note   string `json:"note,omitempty"`
+}
+
+// emitTaggedRow fails for the line that the variable FAILING_LINE names.
+func emitTaggedRow(_ context.Context, line string, emit func(taggedRow)) error {
+	if line == os.Getenv("FAILING_LINE") {
+		return errors.New("not yet")
+	}
+	emit(taggedRow{Line: line, region: region{"eu"}, Bytes: []byte("ab\xff")})
+	return nil
+}
+
 // emitAfterGate emits each line after the test's gate has let it pass. It stops when its batch is cancelled.
 func emitAfterGate(ctx context.Context, in *worker.Input[string], emit func(string)) error {
 	for line := range in.All() {
@@ -85,6 +106,7 @@ func runWithFunctions() {
 			emit(line)
 			return nil
 		}),
+		worker.Map("tagged", emitTaggedRow),
 		worker.Map("deaf", func(context.Context, string, func(string)) error { select {} }),
 		worker.Map("silent", func(context.Context, string, func(string)) error { return nil }),
 		worker.Map("double", func(_ context.Context, r keyValueRow, emit func(keyValueRow)) error {

@@ -114,6 +114,19 @@ func TestGoResult_IsWhatEncodingJSONWrites(t *testing.T) {
 	}
 }
 
+func TestGoResult_BytesSurviveJSONLinesAndArrays(t *testing.T) {
+	cluster := startCluster(t, millracetest.Config{SQL: true}, emitRecord[blobs]("echo"))
+	rows := []string{`{"bytes":"YWJjZA=="}`, `{"bytes":"/9j/","n":2}`, `{"bytes":null}`}
+	lines := strings.Join(rows, "\n") + "\n"
+	for name, content := range map[string]string{"a.jsonl": lines, "a.json": "[" + strings.Join(rows, ",\n") + "]"} {
+		spec := parseSpec(`stages {function: "echo"} sink {format: FORMAT_JSON}`)
+		job := must.Get(cluster.Client.SubmitData(t.Context(), spec, "", api.FromBytes(name, []byte(content))))
+		if got := readResult(t, cluster.Client, job.GetId()); got != lines {
+			t.Errorf("%s: got %s, want %s", name, got, lines)
+		}
+	}
+}
+
 func TestGoResult_BytesSurviveStream(t *testing.T) {
 	cluster := startCluster(t, millracetest.Config{}, emitRecord[blobs]("echo"))
 	const line = `{"bytes":"YWJjZA=="}`

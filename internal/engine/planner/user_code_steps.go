@@ -435,6 +435,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	}
 	needsRecords := info.InputColumns != nil && b.lastOutput.format != pb.Format_FORMAT_JSON && !b.needsOwnParquetDecoder(info)
 	needsReader := b.lastOutput.isUnreadSource && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0)
+	readsBase64 := needsReader && b.plan.GetDocuments() && b.plan.GetFollowsGoJson()
 	if needsRecords || needsReader {
 		if err := b.convertToRecords(ctx, info.ReadTypeForColumn); err != nil {
 			return err
@@ -452,6 +453,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	phases := &goResult{info: info}
 	b.addGoFunctionSteps(s, phases)
 	phases.steps[0].PassesContent = passesContent
+	phases.steps[0].ReadsBase64 = readsBase64
 	b.adaptGoResultToNextStage()
 	if info.TakesWholeBatch { // only a function that takes whole batches can ask for a side table
 		return b.addSideTables(ctx, true)
@@ -470,7 +472,9 @@ func (b *stageBuilder) addGoFunctionSteps(s *pb.Stage, phases *goResult) {
 	newStep := func(phase workpb.FunctionPhase) *workpb.Step {
 		step := &workpb.FunctionStep{Name: s.GetFunction(), Phase: phase, ChecksUtf8: result.goResult != nil}
 		phases.steps = append(phases.steps, step)
-		return &workpb.Step{JobStage: b.jobStageNumber(s), Needs: resources.FromStageSpec(s), Processor: &workpb.Step_Function{Function: step}}
+		return &workpb.Step{
+			JobStage: b.jobStageNumber(s), Needs: resources.FromStageSpec(s), Processor: &workpb.Step_Function{Function: step},
+		}
 	}
 
 	requires := protocol.FunctionRequirement(s.GetFunction(), info.Signature)

@@ -5940,7 +5940,9 @@ type FunctionStep struct {
 	// The step's reader needs valid UTF-8, so a record for which the function emits other text is bad.
 	ChecksUtf8 bool `protobuf:"varint,4,opt,name=checks_utf8,json=checksUtf8,proto3" json:"checks_utf8,omitempty"`
 	// Present if the result's rows become JSON, and their columns can't express what encoding/json writes.
-	JsonRows      *JsonRows `protobuf:"bytes,5,opt,name=json_rows,json=jsonRows,proto3" json:"json_rows,omitempty"`
+	JsonRows *JsonRows `protobuf:"bytes,5,opt,name=json_rows,json=jsonRows,proto3" json:"json_rows,omitempty"`
+	// The input's columns were read from JSON documents, so the text for a field of bytes is Base64.
+	ReadsBase64   bool `protobuf:"varint,6,opt,name=reads_base64,json=readsBase64,proto3" json:"reads_base64,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6008,6 +6010,13 @@ func (x *FunctionStep) GetJsonRows() *JsonRows {
 		return x.JsonRows
 	}
 	return nil
+}
+
+func (x *FunctionStep) GetReadsBase64() bool {
+	if x != nil {
+		return x.ReadsBase64
+	}
+	return false
 }
 
 // JsonRows makes a Go function write each result as one value of JSON, in a last column with a reserved name.
@@ -7142,14 +7151,15 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04each\x18\n" +
 	" \x01(\bR\x04each\x12\x16\n" +
 	"\x06header\x18\v \x03(\tR\x06header\x12\x17\n" +
-	"\x06framed\x18\xdc\x01 \x01(\bR\x06framed\"\xda\x01\n" +
+	"\x06framed\x18\xdc\x01 \x01(\bR\x06framed\"\xfd\x01\n" +
 	"\fFunctionStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\x12%\n" +
 	"\x0epasses_content\x18\x03 \x01(\bR\rpassesContent\x12\x1f\n" +
 	"\vchecks_utf8\x18\x04 \x01(\bR\n" +
 	"checksUtf8\x127\n" +
-	"\tjson_rows\x18\x05 \x01(\v2\x1a.millrace.work.v1.JsonRowsR\bjsonRows\">\n" +
+	"\tjson_rows\x18\x05 \x01(\v2\x1a.millrace.work.v1.JsonRowsR\bjsonRows\x12!\n" +
+	"\freads_base64\x18\x06 \x01(\bR\vreadsBase64\">\n" +
 	"\bJsonRows\x12\x18\n" +
 	"\acolumns\x18\x01 \x03(\tR\acolumns\x12\x18\n" +
 	"\aomitted\x18\x02 \x03(\tR\aomitted\"\xad\x02\n" +

@@ -56,7 +56,9 @@ type recordCaller[R any] struct {
 }
 
 // callForEachRecord calls f for each record, until the batch ends or stops.
-func callForEachRecord[R any](ctx context.Context, attempt *attemptState, read recordReader[R], results callResults, f func(R) error) error {
+func callForEachRecord[R any](
+	ctx context.Context, attempt *attemptState, read recordReader[R], results callResults, f func(R) error,
+) error {
 	c := &recordCaller[R]{attemptState: attempt, ctx: ctx, userFunc: f, results: results}
 	c.slowCallTimer = time.AfterFunc(processor.SlowCallThreshold, c.reportSlowCall)
 	defer c.slowCallTimer.Stop()

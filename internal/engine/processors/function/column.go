@@ -80,7 +80,8 @@ func columnNames(columns []fieldColumn) []string { return format.ColumnNames(toP
 // newFieldColumn returns the column for a field of the struct t.
 func newFieldColumn(t reflect.Type, f structField) fieldColumn {
 	name, mayBeOmitted, _ := f.columnName()
-	c := fieldColumn{name: name, goType: f.Type, isOptional: mayBeOmitted || f.Type.Kind() == reflect.Pointer, columnCodec: codecForType(f.Type)}
+	c := fieldColumn{name: name, goType: f.Type, columnCodec: codecForType(f.Type)}
+	c.isOptional = mayBeOmitted || f.Type.Kind() == reflect.Pointer
 	c.isNullable = c.isNullable || mayBeOmitted
 
 	// Go from the field outwards through the embedded structs.

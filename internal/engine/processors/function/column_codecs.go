@@ -2,6 +2,7 @@ package function
 
 import (
 	"encoding"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
@@ -58,6 +60,30 @@ func (c columnCodec) newNullCheckingDecoder(from arrow.Array) cellDecoder {
 			return nil
 		}
 		return errUnexpectedNull
+	}
+}
+
+// newBase64Decoder is like newNullCheckingDecoder, for a codec of bytes and a column that has them in Base64.
+func (c columnCodec) newBase64Decoder(from arrow.Array) cellDecoder {
+	text := newCellTextReader(from)
+	decoded := array.NewBinaryBuilder(memory.DefaultAllocator, arrow.BinaryTypes.Binary)
+	errs := make([]error, from.Len())
+	for row := range errs {
+		if from.IsNull(row) {
+			decoded.AppendNull()
+			continue
+		}
+		content, err := base64.StdEncoding.DecodeString(text(row))
+		decoded.Append(content)
+		errs[row] = typeMismatchError(err, text(row), "Base64")
+	}
+
+	decode := c.newNullCheckingDecoder(decoded.NewArray())
+	return func(row int, p unsafe.Pointer) error {
+		if errs[row] != nil {
+			return errs[row]
+		}
+		return decode(row, p)
 	}
 }
 

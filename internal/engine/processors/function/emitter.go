@@ -127,7 +127,7 @@ func (e *emitter[O]) flush() error {
 // newBadValueError describes a value of a column that can't be written.
 func newBadValueError(column string, err error) *BadRecord {
 	if column == format.JSONRowColumn {
-		return &BadRecord{"the function's result: " + err.Error()}
+		return &BadRecord{"in the function's result: " + err.Error()}
 	}
-	return &BadRecord{fmt.Sprintf("column %s of the function's result: %v", column, err)}
+	return &BadRecord{fmt.Sprintf("in column %s of the function's result: %v", column, err)}
 }

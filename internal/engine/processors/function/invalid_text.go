@@ -13,7 +13,7 @@ import (
 // A Go string may hold any bytes, but JSON, Parquet and Arrow require UTF-8. This file finds the strings that
 // encoding/json would change.
 
-var errInvalidUTF8 = errors.New("has text that is not valid UTF-8; repair it with strings.ToValidUTF8, or use a []byte")
+var errInvalidUTF8 = errors.New("a string is not valid UTF-8; repair it with strings.ToValidUTF8, or use a []byte")
 
 // marshalUnchanged is like json.Marshal, but fails instead of replacing invalid UTF-8.
 func marshalUnchanged(v any) ([]byte, error) {

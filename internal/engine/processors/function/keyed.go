@@ -112,7 +112,8 @@ type keyedEmitBuffer[K Key, V any] struct {
 const maxPendingValues = 1 << 16
 
 func newKeyedEmitBuffer[K Key, V any](
-	ctx context.Context, attempt *attemptState, columns []fieldColumn, aggregator *extsort.Aggregator[V], write func(arrow.RecordBatch) error,
+	ctx context.Context, attempt *attemptState, columns []fieldColumn, aggregator *extsort.Aggregator[V],
+	write func(arrow.RecordBatch) error,
 ) *keyedEmitBuffer[K, V] {
 	r := &keyedEmitBuffer[K, V]{
 		ctx: ctx, attempt: attempt, write: write, aggregator: aggregator, addToAggregator: newKeyedEmitFunc[K](aggregator),

@@ -118,7 +118,11 @@ func bindStructColumns[R any](
 	for _, c := range columns {
 		if at := format.FieldIndex(batch.Schema(), c.name); at >= 0 {
 			found = append(found, c)
-			decoders = append(decoders, c.newNullCheckingDecoder(batch.Column(at)))
+			newDecoder := c.newNullCheckingDecoder
+			if attempt.step.GetReadsBase64() && c.arrowType.ID() == arrow.BINARY {
+				newDecoder = c.newBase64Decoder
+			}
+			decoders = append(decoders, newDecoder(batch.Column(at)))
 		} else if !c.isOptional {
 			return nil, processor.Fatal("function %s: %v wants a column %s, and the input has %s; name the column in a tag, or mark it omitempty",
 				attempt.functionName, reflect.TypeFor[R](), c.name, strings.Join(format.UniqueColumnNames(batch.Schema()), ", "))

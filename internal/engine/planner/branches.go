@@ -33,6 +33,8 @@ type nodeOutput struct {
 	isSingleBatch bool
 	// hidesBatchBoundaries has the same meaning as in stageBuilder.
 	hidesBatchBoundaries bool
+	// doubtfulColumns are the columns of a stage's records that hold the text of an input's doubtful column.
+	doubtfulColumns []doubtfulCopy
 }
 
 // storedTableName returns the name of the table in which a stage's output is stored.
@@ -151,7 +153,10 @@ func (b *stageBuilder) addNodeProcessor(ctx context.Context, n *jobNode) error {
 	case s.GetCommand() != "":
 		return b.addCommand(ctx, s)
 	case s.GetPython() != "":
-		return b.addPythonFunction(ctx, s)
+		if err := b.addPythonFunction(ctx, s); err != nil {
+			return err
+		}
+		return b.tracePythonDoubts(s.GetPythonOptions())
 	default:
 		return b.addGoFunction(ctx, s)
 	}

@@ -51,6 +51,8 @@ type input struct {
 	// columns are all columns of the input, and partitionColumns are those that come from folder names. Both are nil
 	// before inferColumnTypes.
 	columns, partitionColumns []*workpb.Column
+	// doubtfulColumns are the columns that are read as text because they have two readings.
+	doubtfulColumns []doubtfulCopy
 	// pushdown has the columns and rows that a query needs from a connector.PushdownSource. It may be nil.
 	pushdown *workpb.Selection
 }

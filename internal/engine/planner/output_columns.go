@@ -49,6 +49,9 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 	}
 
 	files.FillExistingSchema(ctx, step)
+	if err := b.checkDoubtsFitExistingFiles(step); err != nil {
+		return err
+	}
 	b.adoptStorageVariants(files, step.GetExisting())
 	// Skip the check if the result's columns are unknown, or may come from a placeholder.
 	if len(b.lastOutput.columns) == 0 || b.source.inferred.HasOnlyPlaceholderColumn() {

@@ -193,6 +193,10 @@ func (p *planner) buildStages(ctx context.Context) (*stageBuilder, error) {
 		}
 	}
 
+	if err := b.checkDoubtsFitOutputTable(ctx); err != nil {
+		return nil, err
+	}
+
 	b.removeRedundantShuffles()
 	for _, step := range b.repeatSteps() {
 		b.hoistLoopInvariantStages(step)

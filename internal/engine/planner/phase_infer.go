@@ -112,6 +112,9 @@ func (p *planner) inferenceRequest(in *input, r connector.ListRequest) infer.Req
 		HasMessageSchemas:     in.traits.HasMessageSchemas,
 		TypeWidenings:         p.job.GetWidenings(),
 		PassesPathsToProgram:  jobspec.PassesPathsToProgram(r.Job),
+		FindDoubtfulUses: func(_ context.Context, t *infer.TableSchema, doubts map[string]sqlsplit.Doubt) (map[string]sqlsplit.Use, error) {
+			return p.findDoubtfulUses(in, t.Columns, doubts), nil
+		},
 	}
 	// Streams, and the sources of incremental jobs, have their own ways to read growing files.
 	if p.spec.GetFollow() == nil && (p.incremental == nil || in != p.source) {

@@ -15,8 +15,8 @@
 //  4. Scan (phase_scan.go): the remaining fragments get their positions, and each stage learns which ones it reads.
 //
 // Planning again repeats all phases with more information: measured sizes (ReplanProcessor), wider types
-// (JobContext.widenings), a stream's new columns (ReplanForNewColumns), or the objects that were pruned wrongly
-// (errPrunedNeededObjects).
+// (JobContext.widenings), a stream's new columns (ReplanForNewColumns), the objects that were pruned wrongly
+// (errPrunedNeededObjects), or the doubtful columns with which the job computes (errNeedsDoubtfulValue).
 package planner
 
 import (
@@ -174,6 +174,7 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 		tableInputsByName: map[string]*input{},
 		prefixes:          &source.Prefixes{},
 		listingsByTable:   map[*workpb.Table]*workpb.ListedTable{},
+		doubtfulUses:      map[inputColumn]sqlsplit.Use{},
 	}
 	p.openSinks(job)
 	return p
@@ -189,6 +190,7 @@ func (p *planner) cloneForRetry() *planner {
 	next.prefixes = p.prefixes
 	next.measuredResultBytes = p.measuredResultBytes
 	next.finishedCommits = p.finishedCommits
+	next.doubtfulUses = p.doubtfulUses
 	return next
 }
 
@@ -203,10 +205,11 @@ func (p *planner) openSinks(job *workpb.JobContext) {
 func (p *planner) addNote(n *pb.Note) { p.plan.Notes = note.AppendUnique(p.plan.Notes, n) }
 
 // planWithRetries plans the job. It starts over if a file has grown whose last record was taken to be complete, if
-// objects were pruned that the job may need, or if types were guessed without any values.
+// the job computes with a doubtful column, if objects were pruned that the job may need, or if types were guessed
+// without any values.
 func (p *planner) planWithRetries(ctx context.Context) (*workpb.Plan, error) {
 	plan, err := p.planOnce(ctx)
-	if p.prefixes.RestartIfGrown(p.deps.DataRoots) {
+	if p.prefixes.RestartIfGrown(p.deps.DataRoots) || p.hasNewDoubtfulUses {
 		return p.cloneForRetry().planWithRetries(ctx)
 	}
 
@@ -295,6 +298,10 @@ type planner struct {
 	skipsTablePruning    bool                   // pruneObjectsTentatively is disabled for the tables' objects
 	forgetsSourceColumns bool                   // the queries didn't bind to a source without values; see forgetMadeUpColumns
 	finishedCommits      []sink.FinishedCommit  // the interrupted commits that finishInterruptedCommits has completed
+
+	// doubtfulUses holds what the job is known to do with its doubtful columns. All tries at planning share it.
+	doubtfulUses       map[inputColumn]sqlsplit.Use
+	hasNewDoubtfulUses bool // this try has added to doubtfulUses
 
 	source            *input            // nil until it is opened
 	tableInputsByName map[string]*input // the tables that have been opened, by name

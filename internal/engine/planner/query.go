@@ -25,7 +25,7 @@ import (
 
 // This file adds a SQL query to the plan. addQuery proceeds in these steps:
 //
-//  1. Prepare the input, so that its columns are known.
+//  1. Prepare the input, so that its columns are known, and check the uses of doubtful ones (doubtful_columns.go).
 //  2. Analyze the query. The resulting sqlsplit.SplitPlan says how the query could be divided.
 //  3. Push the query's columns and filters down to the inputs.
 //  4. Add the steps. Streams (stream.go), incremental jobs (incremental_aggregate.go) and inputs with unknown columns
@@ -50,12 +50,21 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 
+	query, suspectedColumns, err := b.traceQueryDoubts(ctx, query)
+	if err != nil {
+		return err
+	}
+	s = &pb.Stage{Processor: &pb.Stage_Sql{Sql: query}}
+
 	// Deriving partial aggregates takes time, so postpone it if the sizes suggest another strategy.
 	expectsShuffle := b.deps.ClusterSlots > 0 && totalRelationBytes(tables) > largeTableBytes
 	deferPartials := (expectsSingleBatch || expectsShuffle) && !isStream
 	split, err := b.analyzeQuery(ctx, query, deferPartials)
 	if err != nil {
 		return b.annotateQueryError(s, b.addSchemaHintToError(ctx, query, err))
+	}
+	if err := b.recordValueUses(suspectedColumns, alwaysComputed); err != nil {
+		return err
 	}
 	whole := &workpb.SqlStep{Query: split.WholeQuery, Columns: split.BatchColumns, Tables: b.tablesReadBy(query)}
 	if err := b.sqlEngine.CheckParamRounding(ctx, whole, query, b.spec.GetParams()); err != nil {

@@ -26,6 +26,7 @@ func (b *stageBuilder) addLoop(ctx context.Context, n *jobNode) error {
 	if err := b.materializeInitialLoopState(ctx, n); err != nil {
 		return err
 	}
+	n.doubtfulColumns = b.doubtfulColumnsOf(b.inputNode)
 
 	before := uint32(len(b.stages))
 	result := lastOf(n.loopBody)

@@ -439,6 +439,9 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 			return err
 		}
 	}
+	if err := b.checkDoubtsFit(b.inputNode, info.InputColumns); err != nil {
+		return err
+	}
 
 	result := stepOutput{format: pb.Format_FORMAT_LINES}
 	if len(info.ResultColumns) > 0 {

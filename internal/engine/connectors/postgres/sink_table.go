@@ -131,6 +131,24 @@ func (t *TableSink) CheckColumns(ctx context.Context, names []string) error {
 	})
 }
 
+// NumberAndDateColumns returns the table's columns of numbers as DOUBLE, and those of dates and timestamps as
+// TIMESTAMP. PostgreSQL parses text for such columns by its own rules, so the planner keeps ambiguous text from them.
+func (t *TableSink) NumberAndDateColumns(ctx context.Context) (columns []*workpb.Column, _ error) {
+	err := t.withSession(ctx, 0, func(s *sinkSession) error {
+		existing, err := s.queryColumns(ctx, s.quotedTableName())
+		for _, c := range existing {
+			switch c.BaseType {
+			case "smallint", "integer", "bigint", "numeric", "real", "double precision", "money":
+				columns = append(columns, &workpb.Column{Name: c.Name, Type: "DOUBLE"})
+			case "date", "timestamp without time zone", "timestamp with time zone":
+				columns = append(columns, &workpb.Column{Name: c.Name, Type: "TIMESTAMP"})
+			}
+		}
+		return err
+	})
+	return columns, err
+}
+
 // checkExistingTable does the work of Check for an existing table.
 func (t *TableSink) checkExistingTable(ctx context.Context, s *sinkSession, existing []column) error {
 	switch err := s.checkUniqueIndexOnKey(ctx, existing); {

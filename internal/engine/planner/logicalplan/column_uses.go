@@ -36,12 +36,16 @@ type ColumnUses struct {
 	// onExpression is called for each expression on which the result depends, and may be nil. Column references in e
 	// are indexes into `in`.
 	onExpression func(e jsonObject, in []columnID)
+	textTracing  textTracing
+	// copiedExpressions are the expressions that the trace has reached with TextCopied.
+	copiedExpressions []jsonObject
 }
 
 // fieldUse describes how a query uses a column, or one field of a STRUCT column.
 type fieldUse struct {
 	kind UseKind
 	path fieldPath
+	text TextUse // see text_uses.go
 }
 
 // fieldPath is the path to a nested STRUCT field: a sequence of names, each followed by a NUL byte. It is empty
@@ -125,7 +129,13 @@ func (u *ColumnUses) traceRowDependencies(o *operator) {
 		if o.planJSON["setop_all"] == false {
 			u.traceAsComputed(o.inputColumns)
 		}
-	case "INTERSECT", "EXCEPT", "RECURSIVE_CTE", "PIVOT", "GET":
+	case "INTERSECT", "EXCEPT":
+		u.traceAsComputed(o.inputColumns)
+		for _, pair := range o.equalities {
+			first, in := jsonObject{"expression_class": "BOUND_REF"}, []columnID{pair.left, pair.right}
+			u.traceComparison("COMPARE_EQUAL", first, in[:1], first, in[1:])
+		}
+	case "RECURSIVE_CTE", "PIVOT", "GET":
 		u.traceAsComputed(o.inputColumns)
 	default:
 		u.traceOperatorExpressions(o)
@@ -135,15 +145,20 @@ func (u *ColumnUses) traceRowDependencies(o *operator) {
 // traceOperatorExpressions records the columns that an operator's own expressions and join conditions read.
 func (u *ColumnUses) traceOperatorExpressions(o *operator) {
 	// Search all JSON fields for expressions, including fields that this package doesn't know.
-	for key, v := range o.planJSON {
+	for key := range o.planJSON {
 		if key != "children" && key != "conditions" {
-			u.traceExpression(v, o.inputColumns, "")
+			u.traceOperands(o.planJSON, key, o.inputColumns, fieldUse{})
 		}
 	}
 	for _, e := range objectsField(o.planJSON, "conditions") {
-		u.traceExpression(e["left"], o.children[0].outputColumns, "")
-		u.traceExpression(e["right"], o.children[1].outputColumns, "")
+		u.traceComparison(stringField(e, "comparison"), e["left"], o.children[0].outputColumns, e["right"], o.children[1].outputColumns)
 	}
+}
+
+// traceComparison records the columns that a comparison reads, if each of its sides has its own input.
+func (u *ColumnUses) traceComparison(comparison string, left any, leftIn []columnID, right any, rightIn []columnID) {
+	u.traceExpression(left, leftIn, u.comparisonUse(comparison, right, rightIn))
+	u.traceExpression(right, rightIn, u.comparisonUse(comparison, left, leftIn))
 }
 
 func (u *ColumnUses) traceAsComputed(ids []columnID) {
@@ -161,41 +176,97 @@ func (u *ColumnUses) traceColumn(id columnID, use fieldUse) {
 
 	switch c := &u.plan.columns[id]; {
 	case c.expression != nil:
-		u.traceExpression(c.expression, c.inputColumns, use.path)
+		u.traceExpression(c.expression, c.inputColumns, use)
 	case c.sourceColumn >= 0:
 		u.traceColumn(c.sourceColumn, use)
-	// A union counts as a computation, because the type of each side depends on the type of the other.
-	case c.producer.name == "UNION":
-		for _, side := range c.producer.children {
-			u.traceColumn(side.outputColumns[id-c.producer.firstNewColumn], fieldUse{UseComputed, use.path})
+	default:
+		u.traceOperatorColumn(c.producer, int(id-c.producer.firstNewColumn), use)
+	}
+}
+
+// traceOperatorColumn is like traceColumn, for the column at an index of an operator that creates its columns without
+// an expression for each.
+func (u *ColumnUses) traceOperatorColumn(o *operator, index int, use fieldUse) {
+	// Even a union counts as a computation, because the type of each side depends on the type of the other.
+	use.kind = UseComputed
+	switch {
+	case o.name == "UNION", o.name == "RECURSIVE_CTE":
+		for _, side := range o.children {
+			if index < len(side.outputColumns) {
+				u.traceColumn(side.outputColumns[index], use)
+			}
+		}
+	case o.name == "CTE_REF" && o.feeder != nil && index < len(o.feeder.outputColumns):
+		u.traceColumn(o.feeder.outputColumns[index], use)
+	case o.name == "DELIM_GET" && o.feeder != nil:
+		if outer := objectsField(o.feeder.planJSON, correlatedColumnsField); index < len(outer) {
+			u.traceExpression(outer[index], o.feeder.inputColumns, use)
+		}
+	case o.name == "GET" && stringField(o.planJSON, "name") == "unnest" && index == 0 && len(o.inputColumns) > 0:
+		u.traceColumn(o.inputColumns[0], use)
+	case o.name == "EXPRESSION_GET":
+		rows, _ := o.planJSON["expressions"].([]any)
+		for _, row := range rows {
+			u.traceExpression(row.([]any)[index], o.inputColumns, use)
+		}
+	// The input of a PIVOT consists of the groups' keys, a list for each aggregate, and a list of the new columns' names.
+	case o.name == "PIVOT":
+		keys := jsonInt(objectField(o.planJSON, "bound_pivot")["group_count"])
+		if lists := len(o.inputColumns) - keys - 1; index >= keys && lists > 0 {
+			index = keys + (index-keys)%lists
+		}
+		if index < len(o.inputColumns) {
+			u.traceColumn(o.inputColumns[index], use)
 		}
 	}
 }
 
-// traceExpression records the columns from which an expression is computed. If path is not empty, only that field of
-// the expression is needed. Column references are indexes into `in`.
-func (u *ColumnUses) traceExpression(v any, in []columnID, path fieldPath) {
+// traceExpression records the columns from which an expression is computed. If use.path is not empty, only that field
+// of the expression is needed. Column references are indexes into `in`.
+func (u *ColumnUses) traceExpression(v any, in []columnID, use fieldUse) {
+	if u.textTracing == tracesCopiedText && use.text != TextCopied {
+		return
+	}
+
 	switch v := v.(type) {
 	case []any:
 		for _, e := range v {
-			u.traceExpression(e, in, "")
+			u.traceExpression(e, in, use)
 		}
 	case jsonObject:
 		if u.onExpression != nil && v["expression_class"] != nil {
 			u.onExpression(v, in)
 		}
+		if use.text == TextCopied {
+			u.copiedExpressions = append(u.copiedExpressions, v)
+		}
+
 		if stringField(v, "expression_class") == "BOUND_REF" {
-			u.traceColumn(in[jsonInt(v["index"])], fieldUse{UseComputed, path})
+			use.kind = UseComputed
+			u.traceColumn(in[jsonInt(v["index"])], use)
 		} else if of, name := parseStructExtract(v); of != nil {
-			u.traceExpression(of, in, newFieldPath(name)+path)
+			use.path = newFieldPath(name) + use.path
+			u.traceExpression(of, in, use)
 		} else {
-			for key, e := range v {
+			for key := range v {
 				// Skip lambdas. Their references point to the lambda's arguments, not to the input columns.
 				if key != "function_data" {
-					u.traceExpression(e, in, "")
+					u.traceOperands(v, key, in, use)
 				}
 			}
 		}
+	}
+}
+
+// traceOperands traces the expressions in parent[key], given the use of the parent.
+func (u *ColumnUses) traceOperands(parent jsonObject, key string, in []columnID, use fieldUse) {
+	switch operands := parent[key].(type) {
+	case []any:
+		for i, e := range operands {
+			u.traceExpression(e, in, u.operandUse(parent, key, i, in, use))
+		}
+	case jsonObject:
+		u.traceExpression(operands, in, u.operandUse(parent, key, 0, in, use))
 	}
 }
 

@@ -15,7 +15,7 @@ func (p *Plan) TypeSensitiveColumnUses() *ColumnUses {
 	typed := p.newColumnUses(nil)
 	p.newColumnUses(func(e jsonObject, in []columnID) {
 		if !ignoresNumberType(e) {
-			typed.traceExpression(e, in, "")
+			typed.traceExpression(e, in, fieldUse{})
 		}
 	}).traceResult()
 	return typed

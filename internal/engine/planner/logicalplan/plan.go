@@ -100,6 +100,8 @@ type operator struct {
 	groupingSets   [][]columnID
 	groupingKeys   []columnID // the grouping keys, if this is an aggregate
 	markJoinColumn columnID   // the mark column of a mark join; -1 otherwise
+	// feeder is the ancestor whose rows this leaf reads: the join of a correlated subquery, or a recursive WITH query.
+	feeder *operator
 	// isCorrelated means that the operator is part of a subquery that is computed for each value of the outer query.
 	isCorrelated     bool
 	volatileFunction string // the name of a volatile function that the operator calls, if any
@@ -200,11 +202,26 @@ func (p *Plan) parseOperator(n jsonObject) *operator {
 		p.columns[id].producer = o
 	}
 
+	o.linkFedLeaves()
 	o.isCorrelated = o.name == "DELIM_GET" || slices.ContainsFunc(o.children, func(c *operator) bool {
 		// A DELIM_JOIN ends the correlation of the subquery on its right side.
 		return c.isCorrelated && (o.name != "DELIM_JOIN" || c == o.children[0])
 	})
 	return o
+}
+
+// linkFedLeaves sets the feeder of the leaves that read their rows from o.
+func (o *operator) linkFedLeaves() {
+	if o.name != "DELIM_JOIN" && o.name != "RECURSIVE_CTE" {
+		return
+	}
+	o.children[1].walk(func(leaf *operator) {
+		readsOuterRows := o.name == "DELIM_JOIN" && leaf.name == "DELIM_GET"
+		readsOwnRows := o.name == "RECURSIVE_CTE" && leaf.name == "CTE_REF" && leaf.planJSON["cte_index"] == o.planJSON["table_index"]
+		if leaf.feeder == nil && (readsOuterRows || readsOwnRows) {
+			leaf.feeder = o
+		}
+	})
 }
 
 // analyzeOperator fills in an operator's output columns. It also records which of the operator's input rows must be in

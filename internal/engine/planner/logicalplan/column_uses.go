@@ -241,9 +241,9 @@ func (u *ColumnUses) traceExpression(v any, in []columnID, use fieldUse) {
 			u.copiedExpressions = append(u.copiedExpressions, v)
 		}
 
-		if stringField(v, "expression_class") == "BOUND_REF" {
+		if id, isReference := u.plan.referencedColumn(v, in); isReference {
 			use.kind = UseComputed
-			u.traceColumn(in[jsonInt(v["index"])], use)
+			u.traceColumn(id, use)
 		} else if of, name := parseStructExtract(v); of != nil {
 			use.path = newFieldPath(name) + use.path
 			u.traceExpression(of, in, use)
@@ -256,6 +256,24 @@ func (u *ColumnUses) traceExpression(v any, in []columnID, use fieldUse) {
 			}
 		}
 	}
+}
+
+// referencedColumn returns the column of `in` to which an expression refers. In the arguments of a lateral table
+// function, DuckDB identifies a column by the operator that creates it, and elsewhere by its index.
+func (p *Plan) referencedColumn(e jsonObject, in []columnID) (_ columnID, isReference bool) {
+	switch stringField(e, "expression_class") {
+	case "BOUND_REF":
+		return in[jsonInt(e["index"])], true
+	case "BOUND_COLUMN_REF":
+		binding := objectField(e, "binding")
+		for _, id := range in {
+			o := p.columns[id].producer
+			if o.planJSON["table_index"] == binding["table_index"] && int(id-o.firstNewColumn) == jsonInt(binding["column_index"]) {
+				return id, true
+			}
+		}
+	}
+	return 0, false
 }
 
 // traceOperands traces the expressions in parent[key], given the use of the parent.

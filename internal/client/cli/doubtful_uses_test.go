@@ -1,0 +1,140 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// doubtfulFiles has a file for each kind of doubt, and one whose dates have a single reading.
+var doubtfulFiles = map[string]string{
+	"us.csv":     "month,sales\n01/01/2026,10\n02/01/2026,20\n03/01/2026,30\n",
+	"iso.csv":    "month,sales\n2026-02-01,5\n",
+	"prices.csv": "item,price\na,9.5\nb,10.25\nc,N/A\n",
+	"hosts.csv":  "host,python\na,3.9\nb,3.10\nc,3.1\nd,3.10\n",
+}
+
+// wantDoubtError checks that a job has stopped because it computes with the named column.
+func (w *workspace) wantDoubtError(got commandResult, column string) {
+	w.Helper()
+	w.want(got, 1, "", "computes with the column "+column)
+}
+
+func TestDoubtfulColumns_Queries(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, doubtfulFiles)
+	for query, column := range map[string]string{
+		"SELECT month(month) AS m, sum(sales) FROM 'us.csv' GROUP BY ALL":                  "month",
+		"SELECT item FROM 'prices.csv' ORDER BY price LIMIT 1":                             "price",
+		"FROM 'us.csv' JOIN 'iso.csv' USING (month)":                                       "month",
+		"SELECT max(python) FROM 'us.csv', 'hosts.csv'":                                    "python",
+		"CREATE MACRO quarter_of(d) AS quarter(d); SELECT quarter_of(month) FROM 'us.csv'": "month",
+		"CREATE VIEW v AS SELECT price AS p FROM 'prices.csv'; SELECT max(p) FROM v":       "price",
+	} {
+		w.wantDoubtError(w.run("", "run", query), column)
+	}
+	w.wantDoubtError(w.run("", "run", "--param", "day=2026-02-01", "FROM input WHERE month = $day", "us.csv"), "month")
+	w.wantDoubtError(w.run("", "run", "--table", "p=prices.csv", "SELECT max(price) FROM input, p", "us.csv"), "price")
+	w.want(w.run("", "run", "SELECT month, sale FROM input", "us.csv"), 1, "", `"sale" not found`)
+
+	for query, want := range map[string]string{
+		"SELECT month FROM 'us.csv' ORDER BY sales DESC LIMIT 1":                                  "month\n03/01/2026\n",
+		"SELECT max(month(strptime(month, '%m/%d/%Y'))) AS m FROM 'us.csv'":                       "m\n3\n",
+		"SELECT max(price::DOUBLE) AS most FROM 'prices.csv' WHERE price <> 'N/A'":                "most\n10.25\n",
+		"SELECT host FROM 'hosts.csv' WHERE python = '3.10'":                                      "host\nb\nd\n",
+		"SELECT python, count(*) AS n, sum(python) FROM 'hosts.csv' GROUP BY python HAVING n > 1": "python,n,sum(python)\n3.10,2,6.2\n",
+		"PIVOT (FROM 'hosts.csv' WHERE host = 'b') ON python USING count(*)":                      "host,3.10\nb,1\n",
+	} {
+		w.want(w.run("", "run", query), 0, want)
+	}
+}
+
+func TestDoubtfulColumns_LaterStages(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, doubtfulFiles)
+	run := func(stages string) commandResult {
+		w.writeFile("job.yaml", "{source: {files: [prices.csv]}, stages: "+stages+"}")
+		return w.run("", "run", "job.yaml")
+	}
+	const rename = `{name: renamed, sql: "SELECT price AS cost, item AS price FROM input"}, `
+	for _, stages := range []string{
+		`[` + rename + `{sql: "FROM input LIMIT 5"}, {sql: "SELECT max(cost) FROM input"}]`,
+		`[` + rename + `{name: items, reads: input, sql: "SELECT item FROM input"}, {sql: "SELECT max(cost) FROM items, renamed"}]`,
+		`[{name: state, repeat: {max_rounds: 2, stages: [{sql: "FROM state ORDER BY price LIMIT 2"}]}}]`,
+		`[{name: state, repeat: {max_rounds: 2, stages: [{sql: "FROM state"}]}}, {sql: "SELECT max(price) FROM input"}]`,
+	} {
+		w.wantDoubtError(run(stages), "price")
+	}
+	w.want(run(`[`+rename+`{sql: "FROM input ORDER BY price DESC LIMIT 1"}]`), 0, "cost,price\nN/A,c\n")
+}
+
+func TestDoubtfulColumns_StreamsAndIncrementalJobs(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, doubtfulFiles)
+	const perDay = "SELECT time_bucket(INTERVAL 1 DAY, month) AS day, sum(sales) FROM input GROUP BY day"
+	w.wantDoubtError(w.run(doubtfulFiles["us.csv"], "run", "--follow", perDay, "-"), "month")
+	w.want(w.run(doubtfulFiles["us.csv"], "run", "--follow", "SELECT month FROM input WHERE sales = 20", "-"), 0, `{"month":"02/01/2026"}`+"\n")
+
+	w.wantDoubtError(w.run("", "run", "--incremental", "SELECT max(price) FROM input", "prices.csv", "-o", "most/"), "price")
+	w.want(w.run("", "run", "--incremental", "SELECT python, sum(python) AS s FROM input GROUP BY ALL", "hosts.csv", "-o", "sums/"), 0, "")
+	w.want(w.run("", "run", "SELECT count(*) AS n, max(s) AS s FROM input", "sums"), 0, "n,s\n3,6.2\n")
+}
+
+func TestDoubtfulColumns_PythonFunctions(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, doubtfulFiles)
+	w.writeFile("f.py", "def same(r):\n    return r\n\ndef yes(r):\n    return True\n")
+	w.wantDoubtError(w.run("", "run", "--python", "f.py:same", "us.csv"), "month")
+	w.want(w.run("", "run", "--python", "f.py:same", "--output-format", "csv", "hosts.csv"), 0, doubtfulFiles["hosts.csv"])
+
+	run := func(query string) commandResult {
+		w.writeFile("job.yaml", `{source: {files: [us.csv]}, stages: [
+  {python: "f.py:yes", python_options: {filter: true, inputs: [sales]}}, {sql: "`+query+`"}]}`)
+		return w.run("", "run", "job.yaml")
+	}
+	w.wantDoubtError(run("SELECT max(month) FROM input"), "month")
+	w.want(run("SELECT month FROM input WHERE sales = 20"), 0, "month\n02/01/2026\n")
+}
+
+func TestDoubtfulColumns_ExistingOutputs(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, doubtfulFiles)
+	for _, format := range []string{"parquet", "delta"} {
+		write := func(query, folder string) commandResult {
+			return w.run("", "run", query, "--append", "--output-format", format, "-o", folder+"-"+format+"/")
+		}
+		w.want(write("FROM 'iso.csv'", "dates"), 0, "")
+		w.wantDoubtError(write("FROM 'us.csv'", "dates"), "month")
+
+		w.want(write("SELECT 'x' AS month, 1::BIGINT AS sales", "texts"), 0, "")
+		w.want(write("FROM 'us.csv'", "texts"), 0, "")
+
+		w.want(write("SELECT 1::DOUBLE AS price", "numbers"), 0, "")
+		w.want(write("SELECT python AS price FROM 'hosts.csv'", "numbers"), 0, "")
+		w.want(w.run("", "run", "SELECT round(sum(price), 1) AS s FROM input", "numbers-"+format), 0, "s\n14.2\n")
+	}
+}
+
+func TestDoubtfulColumns_ExistingPostgresTable(t *testing.T) {
+	longtest.Skip(t)
+	skipWithoutSQL(t)
+	w := newWorkspace(t, doubtfulFiles)
+	startPostgres(w)
+	url := strings.TrimPrefix(w.extraEnv[len(w.extraEnv)-1], "DATABASE=")
+	conn, err := pgconn.Connect(t.Context(), url)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close(t.Context())
+	if _, err := conn.Exec(t.Context(), "CREATE TABLE dates (month date, sales int); CREATE TABLE texts (month text, sales int)").ReadAll(); err != nil {
+		t.Fatal(err)
+	}
+
+	w.wantDoubtError(w.run("", "run", "FROM input", "us.csv", "-o", url+"?table=dates"), "month")
+	w.wantDoubtError(w.run(doubtfulFiles["us.csv"], "run", "--follow", "FROM input", "-", "-o", url+"?table=dates"), "month")
+	w.want(w.run("", "run", "FROM input", "us.csv", "-o", url+"?table=texts"), 0, "")
+	w.want(w.run("", "run", "SELECT month FROM input WHERE sales = 20", url+"?table=texts"), 0, "month\n02/01/2026\n")
+}

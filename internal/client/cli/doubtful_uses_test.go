@@ -76,7 +76,7 @@ func TestDoubtfulColumns_StreamsAndIncrementalJobs(t *testing.T) {
 	w := newWorkspace(t, doubtfulFiles)
 	const perDay = "SELECT time_bucket(INTERVAL 1 DAY, month) AS day, sum(sales) FROM input GROUP BY day"
 	w.wantDoubtError(w.run(doubtfulFiles["us.csv"], "run", "--follow", perDay, "-"), "month")
-	w.want(w.run(doubtfulFiles["us.csv"], "run", "--follow", "SELECT month FROM input WHERE sales = 20", "-"), 0, `{"month":"02/01/2026"}`+"\n")
+	w.want(w.run(doubtfulFiles["us.csv"], "run", "--follow", "SELECT month FROM input WHERE sales = 20", "-"), 0, "month\n02/01/2026\n")
 
 	w.wantDoubtError(w.run("", "run", "--incremental", "SELECT max(price) FROM input", "prices.csv", "-o", "most/"), "price")
 	w.want(w.run("", "run", "--incremental", "SELECT python, sum(python) AS s FROM input GROUP BY ALL", "hosts.csv", "-o", "sums/"), 0, "")

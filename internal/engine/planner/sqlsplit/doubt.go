@@ -18,7 +18,8 @@ type Use int
 const (
 	// UsedAsText means that the job gives the right result if the column keeps its text.
 	UsedAsText Use = iota
-	// OnlySummed means that a DoubtfulVersion reaches nothing but sum and avg, so it can be read as a number.
+	// OnlySummed means that a DoubtfulVersion must be read as a number, because it goes to a column or a field that
+	// holds numbers, or because a sum can't be rewritten to cast it.
 	OnlySummed
 	// Computed means that the result depends on the reading.
 	Computed

@@ -11,10 +11,11 @@ import (
 
 // doubtfulFiles has a file for each kind of doubt, and one whose dates have a single reading.
 var doubtfulFiles = map[string]string{
-	"us.csv":     "month,sales\n01/01/2026,10\n02/01/2026,20\n03/01/2026,30\n",
-	"iso.csv":    "month,sales\n2026-02-01,5\n",
-	"prices.csv": "item,price\na,9.5\nb,10.25\nc,N/A\n",
-	"hosts.csv":  "host,python\na,3.9\nb,3.10\nc,3.1\nd,3.10\n",
+	"us.csv":       "month,sales\n01/01/2026,10\n02/01/2026,20\n03/01/2026,30\n",
+	"iso.csv":      "month,sales\n2026-02-01,5\n",
+	"prices.csv":   "item,price\na,9.5\nb,10.25\nc,N/A\n",
+	"prices.jsonl": `{"price": 9.5}` + "\n" + `{"price": 10.25}` + "\n" + `{"price": "N/A"}` + "\n",
+	"hosts.csv":    "host,python\na,3.9\nb,3.10\nc,3.1\nd,3.10\n",
 }
 
 // wantDoubtError checks that a job has stopped because it computes with the named column.
@@ -29,6 +30,8 @@ func TestDoubtfulColumns_Queries(t *testing.T) {
 	for query, column := range map[string]string{
 		"SELECT month(month) AS m, sum(sales) FROM 'us.csv' GROUP BY ALL":                  "month",
 		"SELECT item FROM 'prices.csv' ORDER BY price LIMIT 1":                             "price",
+		"SELECT sum(price) FROM 'prices.jsonl'":                                            "price",
+		"FROM 'prices.jsonl' WHERE price > 10":                                             "price",
 		"FROM 'us.csv' JOIN 'iso.csv' USING (month)":                                       "month",
 		"SELECT max(python) FROM 'us.csv', 'hosts.csv'":                                    "python",
 		"CREATE MACRO quarter_of(d) AS quarter(d); SELECT quarter_of(month) FROM 'us.csv'": "month",
@@ -68,6 +71,7 @@ func TestDoubtfulColumns_LaterStages(t *testing.T) {
 	} {
 		w.wantDoubtError(run(stages), "price")
 	}
+	w.wantDoubtError(w.run("", "run", "--sql", "SELECT price AS cost FROM input", "--sql", "SELECT max(cost) FROM input", "prices.jsonl"), "price")
 	w.want(run(`[`+rename+`{sql: "FROM input ORDER BY price DESC LIMIT 1"}]`), 0, "cost,price\nN/A,c\n")
 }
 

@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file finds out what a query does with doubtful columns, which it gets as VARCHAR. There are three cases:
+// This file finds out what a query does with doubtful columns, which it gets as VARCHAR or JSON. There are three cases:
 //
 //  1. The query binds. Its plan then shows which columns it orders, converts or copies (see logicalplan.TextUse).
 //  2. It doesn't bind, as with month(c). An untyped NULL fits wherever any type does, so a column is at fault if
@@ -76,9 +76,11 @@ func (t *doubtTracer) trace(ctx context.Context, trace *DoubtTrace) error {
 	results, bindErr := t.bind(ctx, root, nil)
 	if bindErr != nil {
 		if sums := t.findSumsOfVersions(ctx, root); len(sums) > 0 {
-			if trace.Query, err = t.rewriteSums(ctx, trace.Query, sums); err != nil {
+			rewritten, err := t.rewriteSums(ctx, trace.Query, sums)
+			if err != nil {
 				return err
 			}
+			trace.Query = rewritten
 			root = withNumericArguments(root, sums)
 			results, bindErr = t.bind(ctx, root, nil)
 		}
@@ -175,11 +177,11 @@ func (t *doubtTracer) columnIndex(c DoubtfulColumn) int {
 	return slices.IndexFunc(t.tables[c.Table], func(column *workpb.Column) bool { return sameName(column.GetName(), c.Name) })
 }
 
-// bindError is like bind, but returns the first line of the error, or "". Untyped NULLs appear in it as VARCHAR, so
-// that two errors are equal if the change of types made no difference.
+// bindError is like bind, but returns the first line of the error, or "". Untyped NULLs and JSON appear in it as
+// VARCHAR, so that two errors are equal if the change of types made no difference.
 func (t *doubtTracer) bindError(ctx context.Context, root node, isUntyped func(DoubtfulColumn) bool) string {
 	if _, err := t.bind(ctx, root, isUntyped); err != nil {
-		return strings.ReplaceAll(firstLine(err), untypedNull, "VARCHAR")
+		return strings.NewReplacer(untypedNull, "VARCHAR", "JSON", "VARCHAR").Replace(firstLine(err))
 	}
 	return ""
 }
@@ -248,12 +250,11 @@ func withNumericArguments(root node, sums []string) node {
 	return root
 }
 
-// rewriteSums is like withNumericArguments, for a query's text. The columns keep their names. If it fails, it returns
-// the query unchanged.
+// rewriteSums is like withNumericArguments, for a query's text. The columns keep their names.
 func (t *doubtTracer) rewriteSums(ctx context.Context, query string, sums []string) (string, error) {
 	root, err := parseQuery(ctx, t.querier, query)
 	if err != nil {
-		return query, err
+		return "", err
 	}
 
 	var unnamed []node
@@ -267,17 +268,13 @@ func (t *doubtTracer) rewriteSums(ctx context.Context, query string, sums []stri
 	}
 	names, err := DefaultColumnNames(ctx, t.querier, unnamed)
 	if err != nil {
-		return query, err
+		return "", err
 	}
 	for i, item := range unnamed {
 		setAlias(item, names[i])
 	}
 
-	rewritten, err := printQuery(ctx, t.querier, withNumericArguments(root, sums))
-	if err != nil {
-		return query, err
-	}
-	return rewritten, nil
+	return printQuery(ctx, t.querier, withNumericArguments(root, sums))
 }
 
 // tracePlan fills in a DoubtTrace for a query that binds, and has the given result.
@@ -309,7 +306,7 @@ func (t *doubtTracer) tracePlan(ctx context.Context, root node, results []*workp
 
 	trace.Computed = matching(plan.TextUses(), computingUses)
 	for i, name := range textreader.DeduplicateNames(format.ColumnNames(results)) {
-		if strings.TrimRight(results[i].GetType(), "[]") != "VARCHAR" {
+		if typ := strings.TrimRight(results[i].GetType(), "[]"); typ != "VARCHAR" && typ != "JSON" {
 			continue
 		}
 		copies := matching(plan.CopiesInResultColumn(i), func(Doubt) logicalplan.TextUse { return logicalplan.TextCopied })

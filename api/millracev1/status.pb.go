@@ -811,8 +811,7 @@ type Widening struct {
 	File string `protobuf:"bytes,5,opt,name=file,proto3" json:"file,omitempty"`
 	// The column's table; empty for the job's source. At most 4,200 bytes.
 	Table string `protobuf:"bytes,6,opt,name=table,proto3" json:"table,omitempty"`
-	// The format that the value needs, if the guessed order of day and month is wrong; at most 100
-	// bytes. The type then stays the same.
+	// Ignored. Only the logs of earlier versions contain it.
 	TimeFormat    string `protobuf:"bytes,7,opt,name=time_format,json=timeFormat,proto3" json:"time_format,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -59,8 +59,6 @@ var (
 	GuessedOutputHeader = defineKind("guessed_output_header", Warning,
 		"guessed that the program prints CSV with the header $header, so that line is dropped from each invocation's rows ($1 "+
 			"keeps all lines, as text)", commandOutputLines)
-	GuessedOutputType = defineKind("guessed_output_type", Warning,
-		"guessed $type for the program's column $column, which has $has (--columns declares the types)")
 	MixedOutputs = defineKind("mixed_outputs", Warning,
 		"the output of every invocation is read as lines: some print JSON or CSV, but $output is "+
 			"neither, and begins with $start ($1 after the command confirms this format)", commandOutputLines)
@@ -94,24 +92,12 @@ var (
 		"$file is $kind, and the program receives it without unpacking: if the program needs the content, unpack the file in the command")
 	UnpackedInput = defineKind("unpacked_input", Notice,
 		"$program gets the decompressed content of $file on standard input: to give it the file itself, add {} to the command")
-	GuessedType = defineKind("guessed_type", Warning,
-		"guessed $type for the column $column, which has $has ($1 changes that)", setField("source.types", "$column $other"))
-	GuessedText = defineKind("guessed_text", Warning,
-		"guessed $type for the column $column, which has $has ($1 sorts and compares it as numbers)",
-		setField("source.types", "$column $other"))
-	GuessedMoreTypes = defineKind("guessed_more_types", Warning,
-		"guessed the types of $columns with ambiguous values ($1 reads all columns as text)", setField("source.all_text", "true"))
 	GuessedTableTypes = defineKind("guessed_table_types", Warning,
 		"the table $name gets guessed types, which later values must fit: $columns (--types, --columns or a CAST declares others)")
-	GuessedDateOrder = defineKind("guessed_date_order", Warning,
-		"guessed the order of day and month: $value in the column $column is $date ($1 changes it)", setTimeFormat)
-	GuessedCentury = defineKind("guessed_century", Warning,
-		"guessed the century: $value in the column $column is $date ($1 keeps the text; $2 confirms it)",
-		setField("source.types", "$column VARCHAR"), setTimeFormat)
 	DroppedNanoseconds = defineKind("dropped_nanoseconds", Notice,
 		"guessed $type for the column $column, which has nanoseconds ($1 changes that)", withUserValue(setField("source.types", "")))
 	Restarted = defineKind("restarted", Warning,
-		"started again: $reasons; $1 avoids the second run", combineRemedies(setField("source.types", "$types"), setTimeFormat))
+		"started again: $reasons; $1 avoids the second run", setField("source.types", "$types"))
 	SeparateDataRoot = defineKind("separate_data_root", Remark,
 		"The data root $root is a different folder on $hosts. Jobs that use it should select the workers of one folder with --label.")
 	HostPassedOver = defineKind("host_passed_over", Warning,
@@ -122,6 +108,35 @@ var (
 	LostShuffleServers = defineKind("lost_shuffle_servers", Notice,
 		"started again twice, because workers were lost along with their shuffle data (most "+
 			"recently $worker); this run writes its shuffle data to the store")
+)
+
+// keepAsText is the remedy for a doubtful column that is meant as text.
+var keepAsText = setField("source.types", "$column VARCHAR")
+
+// The errors for a job that computes with a column whose text has two readings.
+var (
+	DoubtfulDateOrder = defineKind("doubtful_date_order", Error,
+		"the job computes with the column $column, but no date shows the order of day and month: "+
+			"if $value is $date, add $1; if it is $other_date, add $2",
+		setTimeFormat, setFieldWithFlag("source.csv.${unit}_format", "$other", "csv-date-format", "$other"))
+	DoubtfulCentury = defineKind("doubtful_century", Error,
+		"the job computes with the column $column, but the century of $value is unknown: if it is $date, add $1; "+
+			"otherwise add $2, and insert the century in the query", setTimeFormat, keepAsText)
+	DoubtfulSeparator = defineKind("doubtful_separator", Error,
+		"the job computes with the column $column, but $value has two readings: if the file has decimal commas, add $1; "+
+			"if it has decimal points, add $2", setField("source.csv.decimal", ","), setField("source.csv.decimal", "."))
+	DoubtfulMarkers = defineKind("doubtful_markers", Error,
+		"the job computes with the column $column, which has $value among its $noun: add $1 to read that as NULL, "+
+			"or $2 to treat the column as text",
+		repeatedFlag(setFieldWithFlag("source.csv.nulls", "$nulls", "csv-null", "$markers")), keepAsText)
+	DoubtfulType = defineKind("doubtful_type", Error,
+		"the job computes with the column $column, which has $has: add $1 to convert it, or $2 to treat it as text",
+		setField("source.types", "$column $type"), keepAsText)
+	DoubtfulValues = defineKind("doubtful_values", Error,
+		"the job computes with the column $column, which has $has: convert it in the query, as in $cast, "+
+			"or add $1 to treat it as text", keepAsText)
+	DoubtfulCast = defineKind("doubtful_cast", Error,
+		"the query computes with the column $column of $origin, which has $has: convert it in the query, as in $cast")
 )
 
 // The remedies for an output that doesn't match its bookmark. $sink names the field of pb.Sink that has the output.

@@ -92,7 +92,7 @@ var acceptedLosses = []lossGroup{
 	{"A watermark can follow only the times that the records have.", []*Kind{StreamTimeless, StreamFutureTimes, TimeAfterFilter}},
 	{"A mount or a clock is wrong, which Millrace can't tell from a correct one.", []*Kind{HostPassedOver, CursorAhead}},
 	{"The types of text are inferred from a sample, and the job doesn't stop for a value that has two readings.", []*Kind{
-		GuessedType, GuessedText, GuessedMoreTypes, GuessedOutputType, GuessedDateOrder, GuessedCentury, DroppedNanoseconds,
+		DroppedNanoseconds,
 		EmptyAsText, NumbersAsText, RepeatedHeader,
 	}},
 	{"A stream keeps running with the columns, windows and files that it has, and doesn't hold back what misses them.", []*Kind{

@@ -20,6 +20,7 @@ type remedyTemplate struct {
 	command        []string
 	needsUserValue bool
 	deletesData    bool
+	repeatsFlag    bool
 }
 
 // jobSetting is a field of a job with its value, and the equivalent command-line flag. For a client-side option,
@@ -51,6 +52,12 @@ func runCommand(args ...string) remedyTemplate {
 // combineRemedies combines the settings of two remedies into one remedy.
 func combineRemedies(a, b remedyTemplate) remedyTemplate {
 	return remedyTemplate{settings: append(a.settings, b.settings...)}
+}
+
+// repeatedFlag marks a remedy whose flag is repeated for each line of its argument.
+func repeatedFlag(r remedyTemplate) remedyTemplate {
+	r.repeatsFlag = true
+	return r
 }
 
 // withUserValue marks a remedy for which the user has to choose the value.
@@ -92,14 +99,21 @@ func (r remedyTemplate) render(values map[string]string) *pb.Remedy {
 			m.Changes = append(m.Changes, &pb.JobChange{Field: fill(s.fieldPath), Value: fill(s.fieldValue), Table: table})
 		}
 
-		text := FormatFlag(table, flag, argument)
-		if table != "" {
-			flag, argument = "table-option", table+"."+flag+"="+argument
-		} else if r.needsUserValue && argument == "" {
-			text = "--" + flag
+		arguments := []string{argument}
+		if r.repeatsFlag {
+			arguments = strings.Split(argument, "\n")
 		}
-		m.Flags = append(m.Flags, "--"+flag+"="+argument)
-		words = append(words, text)
+		for _, argument := range arguments {
+			option := "--" + flag + "=" + argument
+			text := FormatFlag(table, flag, argument)
+			if table != "" {
+				option = "--table-option=" + table + "." + flag + "=" + argument
+			} else if r.needsUserValue && argument == "" {
+				text = "--" + flag
+			}
+			m.Flags = append(m.Flags, option)
+			words = append(words, text)
+		}
 	}
 
 	m.Text = strings.Join(words, " ")

@@ -36,13 +36,12 @@ func CanRestartWithWiderTypes(spec *pb.JobSpec) bool {
 func truncateWidenings(list []*pb.Widening) (truncated []*pb.Widening) {
 	for _, w := range list[:min(len(list), maxWidenings)] {
 		c := &pb.Widening{
-			Column:     Truncate(w.GetColumn(), maxWidenedNameBytes),
-			Guessed:    Truncate(w.GetGuessed(), maxWidenedTypeBytes),
-			Wider:      Truncate(w.GetWider(), maxWidenedTypeBytes),
-			Value:      Truncate(w.GetValue(), maxWidenedValueBytes),
-			File:       Truncate(w.GetFile(), maxWidenedFileBytes),
-			Table:      Truncate(w.GetTable(), maxWidenedTableBytes),
-			TimeFormat: Truncate(w.GetTimeFormat(), maxWidenedValueBytes),
+			Column:  Truncate(w.GetColumn(), maxWidenedNameBytes),
+			Guessed: Truncate(w.GetGuessed(), maxWidenedTypeBytes),
+			Wider:   Truncate(w.GetWider(), maxWidenedTypeBytes),
+			Value:   Truncate(w.GetValue(), maxWidenedValueBytes),
+			File:    Truncate(w.GetFile(), maxWidenedFileBytes),
+			Table:   Truncate(w.GetTable(), maxWidenedTableBytes),
 		}
 		if c.Column == w.GetColumn() && c.Wider == w.GetWider() && c.Wider != "" {
 			truncated = append(truncated, c)
@@ -59,7 +58,7 @@ const maxWideningsInNote = 3
 // the same table.
 func WideningRestartNote(list []*pb.Widening) *pb.Note {
 	var reasons, types []string
-	var table, format string
+	var table string
 	for i, w := range list {
 		name := jobspec.QuoteIdentifierIfNeeded(w.GetColumn())
 		in := ""
@@ -67,28 +66,14 @@ func WideningRestartNote(list []*pb.Widening) *pb.Note {
 			in = " in " + w.GetFile()
 		}
 
-		result := fmt.Sprintf("it is %s, not %s", w.GetWider(), w.GetGuessed())
 		table = w.GetTable()
-		if onlySwapsDayAndMonth(w) {
-			format = w.GetTimeFormat()
-			result = "its format is " + format
-		} else {
-			types = append(types, name+" "+w.GetWider())
-		}
-
+		types = append(types, name+" "+w.GetWider())
 		if i < maxWideningsInNote {
-			reasons = append(reasons, fmt.Sprintf("column %s has %q%s, so %s", name, w.GetValue(), in, result))
+			reasons = append(reasons, fmt.Sprintf("column %s has %q%s, so it is %s, not %s", name, w.GetValue(), in, w.GetWider(), w.GetGuessed()))
 		}
 	}
 
-	return note.Restarted.New("reasons", strings.Join(reasons, "; "), "table", table,
-		"types", strings.Join(types, ", "), "unit", DateOrTimestamp(format), "format", format)
-}
-
-// onlySwapsDayAndMonth reports whether a column keeps its type, and only the order of day and month in its date format
-// changes.
-func onlySwapsDayAndMonth(w *pb.Widening) bool {
-	return w.GetTimeFormat() != "" && w.GetWider() == w.GetGuessed()
+	return note.Restarted.New("reasons", strings.Join(reasons, "; "), "table", table, "types", strings.Join(types, ", "))
 }
 
 // DateOrTimestamp returns "timestamp" if a detected time format includes the time of day, and "date" otherwise.

@@ -20,7 +20,7 @@ func SuggestCSVFlags(table string, values ...string) (flags string, fixedCount i
 	var nulls, numbers, suggestions []string
 	for _, value := range values {
 		parsesAsNumber := func(d textreader.Dialect) bool { return d.IsNumber(value) }
-		if textreader.LooksLikeNull(value) {
+		if textreader.IsMarker(value) {
 			nulls = append(nulls, value)
 		} else if !parsesAsNumber(textreader.Dialect{}) && slices.ContainsFunc(alternativeNumberFormats, parsesAsNumber) {
 			numbers = append(numbers, value)
@@ -65,4 +65,18 @@ func suggestNumberFlags(table string, numbers []string) string {
 		return flags(alternativeNumberFormats[0]) + " or " + flags(alternativeNumberFormats[1])
 	}
 	return flags(alternativeNumberFormats[best])
+}
+
+// explainLateDoubt names the flag for a value that was refused because it has two readings. It returns "" for other
+// values.
+func explainLateDoubt(m textreader.TypeMismatch) string {
+	c := *m.Column
+	c.KeepTextFor(m.Value)
+	switch {
+	case c.Doubt.Kind == textreader.CenturyDoubt && c.IsCenturyGuessed:
+		return "the date would lie in the future; if that is right, use " + note.FormatFlag("", "csv-date-format", c.TimeFormat)
+	case c.Doubt.Kind == textreader.SeparatorDoubt && c.Notation == textreader.UnknownNotation:
+		return "the first records don't show whether the file has decimal commas; use --csv-decimal ',' if it does, or else --csv-decimal '.'"
+	}
+	return ""
 }

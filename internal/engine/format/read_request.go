@@ -15,7 +15,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -93,7 +92,8 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOpt
 			c.IsEmptyInSample = c.IsTypeInferred && found.GetEmpty() && c.Type == "VARCHAR"
 			c.IsTypeFromSchema = found.GetOfSchema() && found.GetType() == c.Type
 			c.SampledVersionNumbers = found.GetVersions()
-			c.IsDateOrderGuessed = found.GetOrderGuessed()
+			c.Notation = textreader.Notation(found.GetNotation())
+			c.IsCenturyGuessed = found.GetCenturyGuessed()
 			if found.GetWhole() || dialect.Format == textreader.Lines {
 				c.Source = textreader.SourceRecord
 			}
@@ -257,9 +257,8 @@ func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 			jobspec.QuoteIdentifierIfNeeded(mismatches[0].Column.Name))
 	case errors.Is(err, textreader.ErrInvalidUTF8), mismatches != nil && !utf8.ValidString(mismatches[0].Value):
 		hint = "if the text has another encoding, name it, as in --encoding latin-1"
-	case mismatches != nil && mismatches[0].ActualTimeFormat != "":
-		hint = "the order of day and month was guessed from the first records; to change it, use " +
-			note.FormatFlag("", "csv-date-format", mismatches[0].ActualTimeFormat)
+	case mismatches != nil && explainLateDoubt(mismatches[0]) != "":
+		hint = explainLateDoubt(mismatches[0])
 	case mismatches != nil && mismatches[0].Column.IsEmptyInSample:
 		name := jobspec.QuoteIdentifierIfNeeded(mismatches[0].Column.Name)
 		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'",

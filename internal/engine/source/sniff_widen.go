@@ -41,7 +41,6 @@ func (w *WideningCollector) TryWidenFor(bad *processor.BadRecord) bool {
 
 		known := w.Widenings[i]
 		needed := w.requiredType(m)
-		known.TimeFormat = cmp.Or(known.GetTimeFormat(), m.ActualTimeFormat)
 		if t := textreader.WidenTypes(cmp.Or(known.GetWider(), needed), needed); t != "" && t != known.GetWider() {
 			known.Wider = t
 			known.Value = m.Value
@@ -56,8 +55,6 @@ func (w *WideningCollector) TryWidenFor(bad *processor.BadRecord) bool {
 func (w *WideningCollector) requiredType(m textreader.TypeMismatch) string {
 	c := m.Column
 	switch {
-	case m.ActualTimeFormat != "": // keep the type: the restart only swaps day and month in the date format
-		return c.Type
 	case !c.IsTypeInferred || !utf8.ValidString(m.Value):
 		return ""
 	// Accept a wider type that turns no further part of the column into JSON, such as DOUBLE for BIGINT.

@@ -26,6 +26,63 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Notation says which separators the numbers of a CSV column have.
+type Notation int32
+
+const (
+	// The separators of the CSV options, which default to 1250.5.
+	Notation_NOTATION_UNSPECIFIED Notation = 0
+	// 1,250.5
+	Notation_NOTATION_POINT Notation = 1
+	// 1.250,5
+	Notation_NOTATION_COMMA Notation = 2
+	// The file may have either notation, so a number such as 1.500 doesn't fit the column.
+	Notation_NOTATION_UNKNOWN Notation = 3
+)
+
+// Enum value maps for Notation.
+var (
+	Notation_name = map[int32]string{
+		0: "NOTATION_UNSPECIFIED",
+		1: "NOTATION_POINT",
+		2: "NOTATION_COMMA",
+		3: "NOTATION_UNKNOWN",
+	}
+	Notation_value = map[string]int32{
+		"NOTATION_UNSPECIFIED": 0,
+		"NOTATION_POINT":       1,
+		"NOTATION_COMMA":       2,
+		"NOTATION_UNKNOWN":     3,
+	}
+)
+
+func (x Notation) Enum() *Notation {
+	p := new(Notation)
+	*p = x
+	return p
+}
+
+func (x Notation) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Notation) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_work_v1_plan_proto_enumTypes[0].Descriptor()
+}
+
+func (Notation) Type() protoreflect.EnumType {
+	return &file_millrace_work_v1_plan_proto_enumTypes[0]
+}
+
+func (x Notation) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Notation.Descriptor instead.
+func (Notation) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{0}
+}
+
 // Unit is the unit of a fragment's positions.
 type Unit int32
 
@@ -67,11 +124,11 @@ func (x Unit) String() string {
 }
 
 func (Unit) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[0].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[1].Descriptor()
 }
 
 func (Unit) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[0]
+	return &file_millrace_work_v1_plan_proto_enumTypes[1]
 }
 
 func (x Unit) Number() protoreflect.EnumNumber {
@@ -80,7 +137,7 @@ func (x Unit) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Unit.Descriptor instead.
 func (Unit) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{0}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{1}
 }
 
 // ReadMode decides which records of earlier stages a batch reads.
@@ -131,11 +188,11 @@ func (x ReadMode) String() string {
 }
 
 func (ReadMode) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[1].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[2].Descriptor()
 }
 
 func (ReadMode) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[1]
+	return &file_millrace_work_v1_plan_proto_enumTypes[2]
 }
 
 func (x ReadMode) Number() protoreflect.EnumNumber {
@@ -144,7 +201,7 @@ func (x ReadMode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReadMode.Descriptor instead.
 func (ReadMode) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{1}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{2}
 }
 
 // StageInput is the input of a stage.
@@ -192,11 +249,11 @@ func (x StageInput) String() string {
 }
 
 func (StageInput) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[2].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[3].Descriptor()
 }
 
 func (StageInput) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[2]
+	return &file_millrace_work_v1_plan_proto_enumTypes[3]
 }
 
 func (x StageInput) Number() protoreflect.EnumNumber {
@@ -205,7 +262,7 @@ func (x StageInput) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StageInput.Descriptor instead.
 func (StageInput) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{2}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{3}
 }
 
 // OutputKind is the content type of a stage's outputs.
@@ -258,11 +315,11 @@ func (x OutputKind) String() string {
 }
 
 func (OutputKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[3].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[4].Descriptor()
 }
 
 func (OutputKind) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[3]
+	return &file_millrace_work_v1_plan_proto_enumTypes[4]
 }
 
 func (x OutputKind) Number() protoreflect.EnumNumber {
@@ -271,7 +328,7 @@ func (x OutputKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OutputKind.Descriptor instead.
 func (OutputKind) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{3}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
 }
 
 // CutRule decides the size of batches.
@@ -323,11 +380,11 @@ func (x CutRule) String() string {
 }
 
 func (CutRule) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[4].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[5].Descriptor()
 }
 
 func (CutRule) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[4]
+	return &file_millrace_work_v1_plan_proto_enumTypes[5]
 }
 
 func (x CutRule) Number() protoreflect.EnumNumber {
@@ -336,7 +393,7 @@ func (x CutRule) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CutRule.Descriptor instead.
 func (CutRule) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
 }
 
 // WindowKind says how records fall into windows.
@@ -377,11 +434,11 @@ func (x WindowKind) String() string {
 }
 
 func (WindowKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[5].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[6].Descriptor()
 }
 
 func (WindowKind) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[5]
+	return &file_millrace_work_v1_plan_proto_enumTypes[6]
 }
 
 func (x WindowKind) Number() protoreflect.EnumNumber {
@@ -390,7 +447,7 @@ func (x WindowKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WindowKind.Descriptor instead.
 func (WindowKind) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
 }
 
 // CommitPhase is a phase of a commit.
@@ -436,11 +493,11 @@ func (x CommitPhase) String() string {
 }
 
 func (CommitPhase) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[6].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[7].Descriptor()
 }
 
 func (CommitPhase) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[6]
+	return &file_millrace_work_v1_plan_proto_enumTypes[7]
 }
 
 func (x CommitPhase) Number() protoreflect.EnumNumber {
@@ -449,7 +506,7 @@ func (x CommitPhase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CommitPhase.Descriptor instead.
 func (CommitPhase) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
 }
 
 // OutUse says what happens to the file or folder that a program makes at `{out}`.
@@ -501,11 +558,11 @@ func (x OutUse) String() string {
 }
 
 func (OutUse) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[7].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[8].Descriptor()
 }
 
 func (OutUse) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[7]
+	return &file_millrace_work_v1_plan_proto_enumTypes[8]
 }
 
 func (x OutUse) Number() protoreflect.EnumNumber {
@@ -514,7 +571,7 @@ func (x OutUse) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OutUse.Descriptor instead.
 func (OutUse) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
 }
 
 // FunctionPhase is a map-reduce phase of a keyed function.
@@ -566,11 +623,11 @@ func (x FunctionPhase) String() string {
 }
 
 func (FunctionPhase) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[8].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[9].Descriptor()
 }
 
 func (FunctionPhase) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[8]
+	return &file_millrace_work_v1_plan_proto_enumTypes[9]
 }
 
 func (x FunctionPhase) Number() protoreflect.EnumNumber {
@@ -579,7 +636,7 @@ func (x FunctionPhase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FunctionPhase.Descriptor instead.
 func (FunctionPhase) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
 }
 
 // Plan lists a job's input fragments and the stages that run over them. A worker makes it in the
@@ -1460,10 +1517,16 @@ type Column struct {
 	// Some files don't store the column, but declare it as a range in pandas' metadata, which DuckDB ignores.
 	RangeIndex bool `protobuf:"varint,10,opt,name=range_index,json=rangeIndex,proto3" json:"range_index,omitempty"`
 	// The sample's decimals, with spaces between them, if they may be version numbers. A value that
-	// equals one of them and is written differently, as 1.10 beside 1.1, doesn't fit the guessed type.
+	// looks like a version beside one of them, as 3.10 does beside 3.9, doesn't fit the guessed type.
 	Versions string `protobuf:"bytes,20,opt,name=versions,proto3" json:"versions,omitempty"`
-	// Nothing in the sample shows whether time_format has the right order of day and month.
+	// Ignored. Only the plans of earlier versions contain it.
 	OrderGuessed bool `protobuf:"varint,21,opt,name=order_guessed,json=orderGuessed,proto3" json:"order_guessed,omitempty"`
+	// The separators in the column's numbers.
+	Notation Notation `protobuf:"varint,23,opt,name=notation,proto3,enum=millrace.work.v1.Notation" json:"notation,omitempty"`
+	// time_format was detected, and has a two-digit year. A date in the future doesn't fit the column.
+	CenturyGuessed bool `protobuf:"varint,24,opt,name=century_guessed,json=centuryGuessed,proto3" json:"century_guessed,omitempty"`
+	// The column keeps its text because that text has two readings, so a later run must not compute with it.
+	Doubtful bool `protobuf:"varint,25,opt,name=doubtful,proto3" json:"doubtful,omitempty"`
 	// Absent if the type says all about the column's values.
 	Form *Form `protobuf:"bytes,22,opt,name=form,proto3" json:"form,omitempty"`
 	// The type comes from a registry's schemas, so a later schema may widen it.
@@ -1585,6 +1648,27 @@ func (x *Column) GetVersions() string {
 func (x *Column) GetOrderGuessed() bool {
 	if x != nil {
 		return x.OrderGuessed
+	}
+	return false
+}
+
+func (x *Column) GetNotation() Notation {
+	if x != nil {
+		return x.Notation
+	}
+	return Notation_NOTATION_UNSPECIFIED
+}
+
+func (x *Column) GetCenturyGuessed() bool {
+	if x != nil {
+		return x.CenturyGuessed
+	}
+	return false
+}
+
+func (x *Column) GetDoubtful() bool {
+	if x != nil {
+		return x.Doubtful
 	}
 	return false
 }
@@ -6647,7 +6731,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04unit\x18\x05 \x01(\x0e2\x16.millrace.work.v1.UnitR\x04unit\x12\x16\n" +
 	"\x06layout\x18\x06 \x01(\fR\x06layout\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xdd\x03\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xda\x04\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x1b\n" +
@@ -6663,7 +6747,10 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	" \x01(\bR\n" +
 	"rangeIndex\x12\x1a\n" +
 	"\bversions\x18\x14 \x01(\tR\bversions\x12#\n" +
-	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessed\x12*\n" +
+	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessed\x126\n" +
+	"\bnotation\x18\x17 \x01(\x0e2\x1a.millrace.work.v1.NotationR\bnotation\x12'\n" +
+	"\x0fcentury_guessed\x18\x18 \x01(\bR\x0ecenturyGuessed\x12\x1a\n" +
+	"\bdoubtful\x18\x19 \x01(\bR\bdoubtful\x12*\n" +
 	"\x04form\x18\x16 \x01(\v2\x16.millrace.work.v1.FormR\x04form\x12\x1c\n" +
 	"\tof_schema\x18\xae\x03 \x01(\bR\bofSchema\x12\x1e\n" +
 	"\n" +
@@ -7105,7 +7192,12 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"headerless\x18\x04 \x01(\bR\n" +
 	"headerless\x12\x16\n" +
-	"\x06digest\x18\x05 \x01(\fR\x06digest*M\n" +
+	"\x06digest\x18\x05 \x01(\fR\x06digest*b\n" +
+	"\bNotation\x12\x18\n" +
+	"\x14NOTATION_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eNOTATION_POINT\x10\x01\x12\x12\n" +
+	"\x0eNOTATION_COMMA\x10\x02\x12\x14\n" +
+	"\x10NOTATION_UNKNOWN\x10\x03*M\n" +
 	"\x04Unit\x12\x14\n" +
 	"\x10UNIT_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -7177,231 +7269,233 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 	return file_millrace_work_v1_plan_proto_rawDescData
 }
 
-var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
+var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
 var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
-	(Unit)(0),                         // 0: millrace.work.v1.Unit
-	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
-	(StageInput)(0),                   // 2: millrace.work.v1.StageInput
-	(OutputKind)(0),                   // 3: millrace.work.v1.OutputKind
-	(CutRule)(0),                      // 4: millrace.work.v1.CutRule
-	(WindowKind)(0),                   // 5: millrace.work.v1.WindowKind
-	(CommitPhase)(0),                  // 6: millrace.work.v1.CommitPhase
-	(OutUse)(0),                       // 7: millrace.work.v1.OutUse
-	(FunctionPhase)(0),                // 8: millrace.work.v1.FunctionPhase
-	(*Plan)(nil),                      // 9: millrace.work.v1.Plan
-	(*DataFolder)(nil),                // 10: millrace.work.v1.DataFolder
-	(*OutputTable)(nil),               // 11: millrace.work.v1.OutputTable
-	(*ComputedPartition)(nil),         // 12: millrace.work.v1.ComputedPartition
-	(*LakeSnapshot)(nil),              // 13: millrace.work.v1.LakeSnapshot
-	(*FileList)(nil),                  // 14: millrace.work.v1.FileList
-	(*Header)(nil),                    // 15: millrace.work.v1.Header
-	(*Column)(nil),                    // 16: millrace.work.v1.Column
-	(*Form)(nil),                      // 17: millrace.work.v1.Form
-	(*Section)(nil),                   // 18: millrace.work.v1.Section
-	(*Fragment)(nil),                  // 19: millrace.work.v1.Fragment
-	(*ComparedCopy)(nil),              // 20: millrace.work.v1.ComparedCopy
-	(*Member)(nil),                    // 21: millrace.work.v1.Member
-	(*PostgresRead)(nil),              // 22: millrace.work.v1.PostgresRead
-	(*Cursor)(nil),                    // 23: millrace.work.v1.Cursor
-	(*LakeSchema)(nil),                // 24: millrace.work.v1.LakeSchema
-	(*LakeField)(nil),                 // 25: millrace.work.v1.LakeField
-	(*LakeFile)(nil),                  // 26: millrace.work.v1.LakeFile
-	(*LakeValue)(nil),                 // 27: millrace.work.v1.LakeValue
-	(*LakeDeletes)(nil),               // 28: millrace.work.v1.LakeDeletes
-	(*Partition)(nil),                 // 29: millrace.work.v1.Partition
-	(*StagePlan)(nil),                 // 30: millrace.work.v1.StagePlan
-	(*ListedTable)(nil),               // 31: millrace.work.v1.ListedTable
-	(*CallTraits)(nil),                // 32: millrace.work.v1.CallTraits
-	(*InvocationTraits)(nil),          // 33: millrace.work.v1.InvocationTraits
-	(*Scan)(nil),                      // 34: millrace.work.v1.Scan
-	(*StageRead)(nil),                 // 35: millrace.work.v1.StageRead
-	(*CutPolicy)(nil),                 // 36: millrace.work.v1.CutPolicy
-	(*Step)(nil),                      // 37: millrace.work.v1.Step
-	(*GroupStep)(nil),                 // 38: millrace.work.v1.GroupStep
-	(*BlankStep)(nil),                 // 39: millrace.work.v1.BlankStep
-	(*SaveStep)(nil),                  // 40: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 41: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 42: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 43: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 44: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 45: millrace.work.v1.StreamStep
-	(*TimeProbe)(nil),                 // 46: millrace.work.v1.TimeProbe
-	(*Distinct)(nil),                  // 47: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 48: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 49: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 50: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 51: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 52: millrace.work.v1.BookmarkDraft
-	(*BookmarkRun)(nil),               // 53: millrace.work.v1.BookmarkRun
-	(*BookmarkMarker)(nil),            // 54: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 55: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 56: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 57: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 58: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 59: millrace.work.v1.Condition
-	(*Table)(nil),                     // 60: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 61: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 62: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 63: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 64: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 65: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 66: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 67: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 68: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 69: millrace.work.v1.ExistingFiles
-	nil,                               // 70: millrace.work.v1.DataFolder.LabelsEntry
-	nil,                               // 71: millrace.work.v1.Form.PartsEntry
-	nil,                               // 72: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 73: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 74: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 75: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 76: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 77: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 78: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 79: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 80: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 81: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 82: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 83: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 84: millrace.v1.ParquetOptions
+	(Notation)(0),                     // 0: millrace.work.v1.Notation
+	(Unit)(0),                         // 1: millrace.work.v1.Unit
+	(ReadMode)(0),                     // 2: millrace.work.v1.ReadMode
+	(StageInput)(0),                   // 3: millrace.work.v1.StageInput
+	(OutputKind)(0),                   // 4: millrace.work.v1.OutputKind
+	(CutRule)(0),                      // 5: millrace.work.v1.CutRule
+	(WindowKind)(0),                   // 6: millrace.work.v1.WindowKind
+	(CommitPhase)(0),                  // 7: millrace.work.v1.CommitPhase
+	(OutUse)(0),                       // 8: millrace.work.v1.OutUse
+	(FunctionPhase)(0),                // 9: millrace.work.v1.FunctionPhase
+	(*Plan)(nil),                      // 10: millrace.work.v1.Plan
+	(*DataFolder)(nil),                // 11: millrace.work.v1.DataFolder
+	(*OutputTable)(nil),               // 12: millrace.work.v1.OutputTable
+	(*ComputedPartition)(nil),         // 13: millrace.work.v1.ComputedPartition
+	(*LakeSnapshot)(nil),              // 14: millrace.work.v1.LakeSnapshot
+	(*FileList)(nil),                  // 15: millrace.work.v1.FileList
+	(*Header)(nil),                    // 16: millrace.work.v1.Header
+	(*Column)(nil),                    // 17: millrace.work.v1.Column
+	(*Form)(nil),                      // 18: millrace.work.v1.Form
+	(*Section)(nil),                   // 19: millrace.work.v1.Section
+	(*Fragment)(nil),                  // 20: millrace.work.v1.Fragment
+	(*ComparedCopy)(nil),              // 21: millrace.work.v1.ComparedCopy
+	(*Member)(nil),                    // 22: millrace.work.v1.Member
+	(*PostgresRead)(nil),              // 23: millrace.work.v1.PostgresRead
+	(*Cursor)(nil),                    // 24: millrace.work.v1.Cursor
+	(*LakeSchema)(nil),                // 25: millrace.work.v1.LakeSchema
+	(*LakeField)(nil),                 // 26: millrace.work.v1.LakeField
+	(*LakeFile)(nil),                  // 27: millrace.work.v1.LakeFile
+	(*LakeValue)(nil),                 // 28: millrace.work.v1.LakeValue
+	(*LakeDeletes)(nil),               // 29: millrace.work.v1.LakeDeletes
+	(*Partition)(nil),                 // 30: millrace.work.v1.Partition
+	(*StagePlan)(nil),                 // 31: millrace.work.v1.StagePlan
+	(*ListedTable)(nil),               // 32: millrace.work.v1.ListedTable
+	(*CallTraits)(nil),                // 33: millrace.work.v1.CallTraits
+	(*InvocationTraits)(nil),          // 34: millrace.work.v1.InvocationTraits
+	(*Scan)(nil),                      // 35: millrace.work.v1.Scan
+	(*StageRead)(nil),                 // 36: millrace.work.v1.StageRead
+	(*CutPolicy)(nil),                 // 37: millrace.work.v1.CutPolicy
+	(*Step)(nil),                      // 38: millrace.work.v1.Step
+	(*GroupStep)(nil),                 // 39: millrace.work.v1.GroupStep
+	(*BlankStep)(nil),                 // 40: millrace.work.v1.BlankStep
+	(*SaveStep)(nil),                  // 41: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 42: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 43: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 44: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 45: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 46: millrace.work.v1.StreamStep
+	(*TimeProbe)(nil),                 // 47: millrace.work.v1.TimeProbe
+	(*Distinct)(nil),                  // 48: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 49: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 50: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 51: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 52: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 53: millrace.work.v1.BookmarkDraft
+	(*BookmarkRun)(nil),               // 54: millrace.work.v1.BookmarkRun
+	(*BookmarkMarker)(nil),            // 55: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 56: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 57: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 58: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 59: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 60: millrace.work.v1.Condition
+	(*Table)(nil),                     // 61: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 62: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 63: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 64: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 65: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 66: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 67: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 68: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 69: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 70: millrace.work.v1.ExistingFiles
+	nil,                               // 71: millrace.work.v1.DataFolder.LabelsEntry
+	nil,                               // 72: millrace.work.v1.Form.PartsEntry
+	nil,                               // 73: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 74: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 75: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 76: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 77: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 78: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 79: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 80: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 81: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 82: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 83: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 84: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 85: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
-	19,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
-	30,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	76,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	77,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
-	16,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
-	16,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	76,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	78,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	52,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
-	15,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	79,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
-	24,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
-	14,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	60,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	34,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	30,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
-	15,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	29,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
-	13,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	68,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
-	11,  // 20: millrace.work.v1.Plan.output_table:type_name -> millrace.work.v1.OutputTable
-	10,  // 21: millrace.work.v1.Plan.data_folders:type_name -> millrace.work.v1.DataFolder
-	70,  // 22: millrace.work.v1.DataFolder.labels:type_name -> millrace.work.v1.DataFolder.LabelsEntry
-	25,  // 23: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
-	12,  // 24: millrace.work.v1.OutputTable.computed:type_name -> millrace.work.v1.ComputedPartition
-	76,  // 25: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
-	0,   // 26: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
-	17,  // 27: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
-	71,  // 28: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
-	0,   // 29: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	80,  // 30: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	29,  // 31: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
-	18,  // 32: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
-	26,  // 33: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
-	21,  // 34: millrace.work.v1.Fragment.member:type_name -> millrace.work.v1.Member
-	20,  // 35: millrace.work.v1.Fragment.copy:type_name -> millrace.work.v1.ComparedCopy
-	19,  // 36: millrace.work.v1.Member.archive:type_name -> millrace.work.v1.Fragment
-	58,  // 37: millrace.work.v1.PostgresRead.selection:type_name -> millrace.work.v1.Selection
-	23,  // 38: millrace.work.v1.PostgresRead.cursor:type_name -> millrace.work.v1.Cursor
-	25,  // 39: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
-	25,  // 40: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
-	27,  // 41: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
-	28,  // 42: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
-	37,  // 43: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,   // 44: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	36,  // 45: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.CutPolicy
-	37,  // 46: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,   // 47: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	76,  // 48: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	31,  // 49: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
-	35,  // 50: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.StageRead
-	34,  // 51: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	32,  // 52: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.CallTraits
-	33,  // 53: millrace.work.v1.StagePlan.invocations:type_name -> millrace.work.v1.InvocationTraits
-	60,  // 54: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
-	60,  // 55: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,   // 56: millrace.work.v1.StageRead.mode:type_name -> millrace.work.v1.ReadMode
-	4,   // 57: millrace.work.v1.CutPolicy.rule:type_name -> millrace.work.v1.CutRule
-	57,  // 58: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	61,  // 59: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	62,  // 60: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	68,  // 61: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	63,  // 62: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	49,  // 63: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	45,  // 64: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	64,  // 65: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	66,  // 66: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	67,  // 67: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	43,  // 68: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	44,  // 69: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	40,  // 70: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	38,  // 71: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
-	39,  // 72: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
-	41,  // 73: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	60,  // 74: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	42,  // 75: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	56,  // 76: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	72,  // 77: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	37,  // 78: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	37,  // 79: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	37,  // 80: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	37,  // 81: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	16,  // 82: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	48,  // 83: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	73,  // 84: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	47,  // 85: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	16,  // 86: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	46,  // 87: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
-	37,  // 88: millrace.work.v1.StreamStep.stateful:type_name -> millrace.work.v1.Step
-	37,  // 89: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
-	37,  // 90: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,   // 91: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,   // 92: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	25,  // 93: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
-	50,  // 94: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	55,  // 95: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	54,  // 96: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	54,  // 97: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	74,  // 98: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	55,  // 99: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	75,  // 100: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	53,  // 101: millrace.work.v1.BookmarkDraft.replaced_runs:type_name -> millrace.work.v1.BookmarkRun
-	56,  // 102: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	16,  // 103: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	16,  // 104: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	60,  // 105: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	58,  // 106: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	59,  // 107: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	59,  // 108: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	16,  // 109: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	81,  // 110: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	9,   // 111: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	16,  // 112: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	7,   // 113: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	82,  // 114: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	8,   // 115: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	83,  // 116: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	16,  // 117: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	65,  // 118: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	76,  // 119: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	76,  // 120: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	16,  // 121: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	16,  // 122: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	76,  // 123: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	84,  // 124: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	69,  // 125: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	16,  // 126: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	16,  // 127: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	17,  // 128: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
-	56,  // 129: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	130, // [130:130] is the sub-list for method output_type
-	130, // [130:130] is the sub-list for method input_type
-	130, // [130:130] is the sub-list for extension type_name
-	130, // [130:130] is the sub-list for extension extendee
-	0,   // [0:130] is the sub-list for field type_name
+	20,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
+	31,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
+	77,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	78,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	17,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
+	17,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
+	77,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	79,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	53,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	16,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
+	80,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	25,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
+	15,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
+	61,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	35,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	31,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	16,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
+	30,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
+	14,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	69,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	12,  // 20: millrace.work.v1.Plan.output_table:type_name -> millrace.work.v1.OutputTable
+	11,  // 21: millrace.work.v1.Plan.data_folders:type_name -> millrace.work.v1.DataFolder
+	71,  // 22: millrace.work.v1.DataFolder.labels:type_name -> millrace.work.v1.DataFolder.LabelsEntry
+	26,  // 23: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
+	13,  // 24: millrace.work.v1.OutputTable.computed:type_name -> millrace.work.v1.ComputedPartition
+	77,  // 25: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
+	1,   // 26: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
+	0,   // 27: millrace.work.v1.Column.notation:type_name -> millrace.work.v1.Notation
+	18,  // 28: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
+	72,  // 29: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
+	1,   // 30: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
+	81,  // 31: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	30,  // 32: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
+	19,  // 33: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
+	27,  // 34: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
+	22,  // 35: millrace.work.v1.Fragment.member:type_name -> millrace.work.v1.Member
+	21,  // 36: millrace.work.v1.Fragment.copy:type_name -> millrace.work.v1.ComparedCopy
+	20,  // 37: millrace.work.v1.Member.archive:type_name -> millrace.work.v1.Fragment
+	59,  // 38: millrace.work.v1.PostgresRead.selection:type_name -> millrace.work.v1.Selection
+	24,  // 39: millrace.work.v1.PostgresRead.cursor:type_name -> millrace.work.v1.Cursor
+	26,  // 40: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
+	26,  // 41: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
+	28,  // 42: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
+	29,  // 43: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
+	38,  // 44: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	3,   // 45: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	37,  // 46: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.CutPolicy
+	38,  // 47: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	4,   // 48: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	77,  // 49: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	32,  // 50: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
+	36,  // 51: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.StageRead
+	35,  // 52: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	33,  // 53: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.CallTraits
+	34,  // 54: millrace.work.v1.StagePlan.invocations:type_name -> millrace.work.v1.InvocationTraits
+	61,  // 55: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	61,  // 56: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	2,   // 57: millrace.work.v1.StageRead.mode:type_name -> millrace.work.v1.ReadMode
+	5,   // 58: millrace.work.v1.CutPolicy.rule:type_name -> millrace.work.v1.CutRule
+	58,  // 59: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	62,  // 60: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	63,  // 61: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	69,  // 62: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	64,  // 63: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	50,  // 64: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	46,  // 65: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	65,  // 66: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	67,  // 67: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	68,  // 68: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	44,  // 69: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	45,  // 70: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	41,  // 71: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	39,  // 72: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
+	40,  // 73: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
+	42,  // 74: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	61,  // 75: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	43,  // 76: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	57,  // 77: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	73,  // 78: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	38,  // 79: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	38,  // 80: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	38,  // 81: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	38,  // 82: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	17,  // 83: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	49,  // 84: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	74,  // 85: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	48,  // 86: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	17,  // 87: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	47,  // 88: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
+	38,  // 89: millrace.work.v1.StreamStep.stateful:type_name -> millrace.work.v1.Step
+	38,  // 90: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
+	38,  // 91: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	6,   // 92: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	7,   // 93: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	26,  // 94: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
+	51,  // 95: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	56,  // 96: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	55,  // 97: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	55,  // 98: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	75,  // 99: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	56,  // 100: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	76,  // 101: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	54,  // 102: millrace.work.v1.BookmarkDraft.replaced_runs:type_name -> millrace.work.v1.BookmarkRun
+	57,  // 103: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	17,  // 104: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	17,  // 105: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	61,  // 106: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	59,  // 107: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	60,  // 108: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	60,  // 109: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	17,  // 110: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	82,  // 111: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	10,  // 112: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	17,  // 113: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	8,   // 114: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	83,  // 115: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	9,   // 116: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	84,  // 117: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	17,  // 118: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	66,  // 119: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	77,  // 120: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	77,  // 121: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	17,  // 122: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	17,  // 123: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	77,  // 124: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	85,  // 125: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	70,  // 126: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	17,  // 127: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	17,  // 128: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	18,  // 129: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	57,  // 130: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	131, // [131:131] is the sub-list for method output_type
+	131, // [131:131] is the sub-list for method input_type
+	131, // [131:131] is the sub-list for extension type_name
+	131, // [131:131] is the sub-list for extension extendee
+	0,   // [0:131] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -7438,7 +7532,7 @@ func file_millrace_work_v1_plan_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
-			NumEnums:      9,
+			NumEnums:      10,
 			NumMessages:   67,
 			NumExtensions: 0,
 			NumServices:   0,

@@ -157,11 +157,7 @@ func inferValueListType(r connector.ListRequest, column string, list *pb.ValueLi
 			values.AddCSVField(value)
 		}
 	}
-	if has := values.Ambiguity().Evidence; has != "" && values.Type() == "DOUBLE" {
-		r.AddNote(note.ChangedOnRead.New("column", column,
-			"change", "has "+has+", and is read as DOUBLE: to keep the text, use a CSV file with --all-text"))
-	}
-	return values.Type()
+	return values.Column().Type
 }
 
 // Follow implements connector.StreamSource.

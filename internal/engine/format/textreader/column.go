@@ -208,7 +208,8 @@ func (b *columnBuilder) appendValue(text []byte) bool {
 	case kindInteger, kindDecimal, kindFloat:
 		return b.appendNumber(text)
 	case kindTime:
-		return b.appendTime(bytes.TrimSpace(text))
+		text = bytes.TrimSpace(text)
+		return !(b.column.IsCenturyGuessed && isInFuture(text, b.column.TimeFormat)) && b.appendTime(text)
 	}
 	return false
 }

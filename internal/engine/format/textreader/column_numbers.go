@@ -112,12 +112,12 @@ func swarDigitsToInt(x uint64) uint64 {
 // appendNumber parses and appends a number. FLOAT and DOUBLE may round it. Other types refuse a number that they
 // can't hold exactly.
 func (b *columnBuilder) appendNumber(text []byte) bool {
-	if b.options.Format == CSV && b.options.DecimalMark|b.options.ThousandsSeparator != 0 {
-		var buffer [48]byte
-		normalized, ok := b.options.normalizeNumber(buffer[:0], bytes.TrimSpace(text))
-		return ok && b.appendNormalizedNumber(normalized)
+	if b.column.Notation == PlainNotation && b.options.DecimalMark|b.options.ThousandsSeparator == 0 {
+		return b.appendNormalizedNumber(text)
 	}
-	return b.appendNormalizedNumber(text)
+	var buffer [48]byte
+	normalized, ok := b.toPlainNotation(buffer[:0], text)
+	return ok && b.appendNormalizedNumber(normalized)
 }
 
 // appendNormalizedNumber is appendNumber for a number with a decimal point and no thousands separators.

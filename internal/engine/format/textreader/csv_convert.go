@@ -51,7 +51,7 @@ func (d *Decoder) convertCSVColumns() (mismatches map[int]TypeMismatches) {
 			}
 		}
 
-		// Refuse a value that differs from a sampled one only in trailing zeros, such as the version 1.10 after 1.1.
+		// Refuse a value that looks like a version beside a sampled one, such as 1.10 after 1.1.
 		for row := 0; b.versionSpellings != nil && row < len(c.rows); row++ {
 			if value := c.trimQuotesAndCR(c.rawCell(row)); b.versionSpellings.conflictsWithSample(value) && !c.isNull(value) {
 				addMismatch(row, TypeMismatch{Column: b.column, ExpectedType: b.sqlType, Value: string(value), WiderType: "VARCHAR"})
@@ -129,7 +129,7 @@ func (c *csvColumnCells) appendFastPath(b *columnBuilder, row int) int {
 		return row
 	case b.kind == kindText:
 		return c.appendTexts(b, row)
-	case plainNumbers && (b.sqlType == "BIGINT" || b.sqlType == "DOUBLE"):
+	case plainNumbers && (b.sqlType == "BIGINT" || b.sqlType == "DOUBLE" && b.column.Notation != CommaNotation):
 		return c.appendNumbers(b, row)
 	case b.sqlType == "DATE" && b.column.TimeFormat == "":
 		return c.appendDates(b, row)

@@ -56,17 +56,19 @@ type Column struct {
 	// STRUCT type.
 	RejectUnknownFields bool
 	// SampledVersionNumbers is set if the column's values may be version numbers. It lists the decimals in the sample,
-	// separated by spaces. A later value is refused if it is a different spelling of one of these numbers, such as
-	// 1.10 for 1.1.
+	// separated by spaces. A later value is refused if it looks like a version beside one of these numbers, as 3.10
+	// does beside 3.1 or 3.9.
 	SampledVersionNumbers string
-	// IsDateOrderGuessed means that the sample doesn't show whether the day or the month comes first, so TimeFormat may
-	// have them swapped.
-	IsDateOrderGuessed bool
+	// Notation says which separators the numbers of a CSV column have.
+	Notation Notation
+	// IsCenturyGuessed means that TimeFormat was detected, and has a two-digit year. A date in the future is then
+	// refused, because it may belong to the last century.
+	IsCenturyGuessed bool
 
-	// Ambiguity and ExampleDate are set by detection, for use in notes to the user. ExampleDate is a sampled value in
-	// the guessed TimeFormat.
-	Ambiguity   TypeAmbiguity
-	ExampleDate string
+	// Readings and Doubt are set by detection. Readings lists the ways to convert the sampled values, the most likely
+	// one first. If the doubt exists, Type keeps the text.
+	Readings []Reading
+	Doubt    Doubt
 }
 
 // DecoderOptions configure a Decoder.
@@ -126,9 +128,6 @@ type TypeMismatch struct {
 	// column's type could parse the value but would change it, as with 007. If the value needs text for any other
 	// reason, WiderType is empty.
 	WiderType string
-	// ActualTimeFormat is the value's actual TimeFormat, if the value shows that the guessed order of day and month is
-	// wrong.
-	ActualTimeFormat string
 }
 
 // TypeMismatches lists the values of one record that don't fit their types. It is never empty.
@@ -144,13 +143,7 @@ func (m TypeMismatches) Error() string {
 
 // newTypeMismatch describes a value that appendValue has refused.
 func (b *columnBuilder) newTypeMismatch(value []byte) TypeMismatch {
-	return TypeMismatch{
-		Column:           b.column,
-		ExpectedType:     b.sqlType,
-		Value:            string(value),
-		WiderType:        b.widerTypeFor(value),
-		ActualTimeFormat: b.swappedDateFormatFor(value),
-	}
+	return TypeMismatch{Column: b.column, ExpectedType: b.sqlType, Value: string(value), WiderType: b.widerTypeFor(value)}
 }
 
 // Batch is a record batch that also records the file and offset of each row. It lists the bad records that were

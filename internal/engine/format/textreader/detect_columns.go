@@ -36,7 +36,7 @@ type CSVDetection struct {
 	nonTextValuesByColumn map[int][]string // the first values of each non-text column in the sample at HeaderSampleIndex
 	headerlessColumnCount int              // the number of columns in a file without a header
 	columnNames           []string
-	typeGuesses           []typeGuess    // the type guess for each column name
+	typeGuesses           []columnGuess  // the type guess for each column name
 	columnIndexByName     map[string]int // the index of each name, by its lower-case form
 }
 
@@ -94,7 +94,7 @@ func (det *CSVDetection) AddSample(s Sample, names []string) {
 			column = len(det.columnNames)
 			det.columnIndexByName[sqlname.FoldCase(name)] = column
 			det.columnNames = append(det.columnNames, name)
-			det.typeGuesses = append(det.typeGuesses, typeGuess{rules: det.headerSampleLayout.inferenceRules()})
+			det.typeGuesses = append(det.typeGuesses, columnGuess{typeGuess: typeGuess{rules: det.headerSampleLayout.inferenceRules()}})
 		}
 		columnIndexes[i] = column
 	}
@@ -128,19 +128,34 @@ func (d *Dialect) SampleRecords(s Sample) Block {
 	return block
 }
 
+// columnGuess infers the type of a CSV column. The embedded guess reads numbers as the dialect says.
+type columnGuess struct {
+	typeGuess
+	point, comma notationGuess // the guesses for PointNotation and CommaNotation
+	markers      []string      // the values such as N/A, which the guesses don't receive
+	hasNonNumber bool          // a value is no number in any notation
+}
+
+// isText reports whether the column is text beyond doubt, whatever values follow.
+func (g *columnGuess) isText() bool { return g.hasNonNumber && g.canOnlyBeText() }
+
 // addCells refines the guess with the values of a column. It skips values with invalid UTF-8, because no type
 // would accept them.
-func (g *typeGuess) addCells(c *csvColumnCells) {
+func (g *columnGuess) addCells(c *csvColumnCells) {
 	hasDefaultNotation := c.DecimalMark|c.ThousandsSeparator == 0 && len(c.NullValues) == 0
-	for row := 0; row < len(c.rows) && !g.canOnlyBeText(); row++ {
+	for row := 0; row < len(c.rows) && !g.isText(); row++ {
 		value := c.unescapedValue(row)
 
 		// Fast path: if only numeric types remain, a short number that a DOUBLE holds exactly can't rule out any more
-		// of them, unless it is the column's first fraction.
+		// of them, unless it is the column's first fraction, or its point may still be a thousands separator.
 		if hasDefaultNotation && g.hasUnambiguousValue && g.ruledOutTypes|numericTypes == ^typeSet(0) {
-			if digits, places, ok := parseShortDecimal(trimMinusSign(value)); ok && digits <= 1<<53 && (places == 0 || g.hasNonInteger) {
+			digits, places, ok := parseShortDecimal(trimMinusSign(value))
+			isFractionKnown := g.hasNonInteger && g.comma.canOnlyBeText() && !g.canOnlyBeText()
+			if ok && digits <= 1<<53 && (places == 0 || isFractionKnown) {
+				g.point.hasBareInteger = g.point.hasBareInteger || places == 0
 				if places > 0 && !g.versionDetector.hasEnoughValues() {
 					g.versionDetector.addDecimal(value, digits, places)
+					g.point.versionDetector.addDecimal(value, digits, places)
 				}
 				continue
 			}
@@ -151,6 +166,39 @@ func (g *typeGuess) addCells(c *csvColumnCells) {
 	}
 }
 
+// addValue refines the guess with a value, which must not be NULL.
+func (g *columnGuess) addValue(value []byte) {
+	if value[0]-'0' > 9 && IsMarker(unsafeString(value)) {
+		g.markers = addMarker(g.markers, value)
+		return
+	}
+
+	value = bytes.TrimSpace(value)
+	g.typeGuess.addValue(value)
+	if g.hasNonNumber {
+		return
+	}
+	g.point.addValue(PointNotation, value)
+	g.comma.addValue(CommaNotation, value)
+	if g.point.canOnlyBeText() && g.comma.canOnlyBeText() {
+		types, _ := separatedNumberRules.dialect.candidateNumberTypes(value)
+		g.hasNonNumber = types == 0 && !HasNumberSeparators(value)
+		g.recordMixedNotation(value)
+	}
+}
+
+// recordMixedNotation keeps a number that has ruled out the last notation, as an example of its own notation.
+func (g *columnGuess) recordMixedNotation(value []byte) {
+	_, fitsPoint := PointNotation.parse(trimMinusSign(value))
+	_, fitsComma := CommaNotation.parse(trimMinusSign(value))
+	switch {
+	case fitsPoint && !fitsComma:
+		g.point.example = string(value)
+	case fitsComma && !fitsPoint:
+		g.comma.example = string(value)
+	}
+}
+
 // maxSampledVersionBytes limits the total size of Column.SampledVersionNumbers over all columns, because these lists
 // are stored in the job's plan.
 const maxSampledVersionBytes = 32 << 10
@@ -158,25 +206,33 @@ const maxSampledVersionBytes = 32 << 10
 // Columns returns the columns of all files that were added, in the order of their first appearance.
 func (det *CSVDetection) Columns() []Column {
 	columns := make([]Column, len(det.columnNames))
-	order := det.headerSampleLayout.inferenceRules().inferDateOrder(det.typeGuesses)
+	dateFormats := det.headerSampleLayout.inferenceRules().inferDateOrder(det.typeGuesses)
+	notation := inferTableNotation(&det.Dialect, det.typeGuesses)
 	versionBytesLeft := maxSampledVersionBytes
 
 	for i, name := range det.columnNames {
 		g := &det.typeGuesses[i]
 		c := &columns[i]
-		*c = Column{Name: name, SourceKey: name, IsTypeInferred: true, IsEmptyInSample: !g.hasUnambiguousValue, Ambiguity: g.ambiguity()}
-		c.Type, c.TimeFormat = g.bestType()
-		order.chooseColumnFormat(g, c)
-
-		if c.Type == "DOUBLE" && c.Ambiguity.Evidence == "" {
-			c.Ambiguity = g.versionDetector.ambiguityFromColumnName(name)
+		*c = Column{Name: name, SourceKey: name, IsTypeInferred: true, IsEmptyInSample: !g.hasUnambiguousValue && g.markers == nil}
+		switch types := g.remainingTypes(); {
+		case types&-types >= firstTimeFormatBit:
+			g.readDates(dateFormats, c)
+		case types&-types >= typeTime, types == typeBoolean && g.markers == nil:
+			c.Readings, c.Doubt = g.readings()
+		case c.IsEmptyInSample && det.DecimalMark|det.ThousandsSeparator == 0:
+			c.Readings = []Reading{{Type: "VARCHAR", Notation: notation.notationOfPlainValues(g)}}
+		case types != typeBoolean:
+			notation.readNumbers(g, c)
 		}
-
-		list := strings.Join(g.versionDetector.distinctTexts, " ")
-		if c.Type == "DOUBLE" && g.versionDetector.mayBeVersions() && len(list) <= versionBytesLeft {
-			c.SampledVersionNumbers = list
-			versionBytesLeft -= len(list)
+		if c.Readings != nil || c.Doubt.Exists() {
+			c.Doubt.Markers = g.markers
 		}
+		c.applyFirstReading()
+
+		if c.Type != "DOUBLE" || len(c.SampledVersionNumbers) > versionBytesLeft {
+			c.SampledVersionNumbers = ""
+		}
+		versionBytesLeft -= len(c.SampledVersionNumbers)
 	}
 	return columns
 }

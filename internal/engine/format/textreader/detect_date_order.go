@@ -3,13 +3,14 @@ package textreader
 import (
 	"bytes"
 	"math/bits"
+	"slices"
 	"strings"
 	"time"
 )
 
 // A date such as 03/04/2026 may begin with the day or with the month. This file chooses one order for all columns of a
-// table, so that a single value such as 25/04/2026 decides for all of them. If nothing in the sample decides, the order
-// is a guess, and a later value that fits only the other order is reported in TypeMismatch.ActualTimeFormat.
+// table, so that a single value such as 25/04/2026 decides for all of them. If nothing in the sample decides, the columns
+// are doubtful. However, dates with dots are day first, as they are in all countries that write them.
 //
 // A typeSet lists formats in order of preference, so its lowest bit, x & -x, is the preferred format.
 
@@ -36,12 +37,11 @@ func dateOrderOfFormat(format string) dateOrder {
 	return monthFirst
 }
 
-// SwapDayAndMonth returns a guessed TimeFormat with its day and its month exchanged.
-func SwapDayAndMonth(format string) string {
-	return dayMonthSwapper.Replace(format)
-}
+// HaveSameDateOrder reports whether two time formats have the day and the month in the same order.
+func HaveSameDateOrder(a, b string) bool { return dateOrderOfFormat(a) == dateOrderOfFormat(b) }
 
-var dayMonthSwapper = strings.NewReplacer("%d", "%m", "%m", "%d")
+// HaveOppositeDateOrder reports whether one time format begins with the day, and the other with the month.
+func HaveOppositeDateOrder(a, b string) bool { return dateOrderOfFormat(a)*dateOrderOfFormat(b) < 0 }
 
 // ToISODate parses a value with a TimeFormat, and returns its date as YYYY-MM-DD.
 func ToISODate(value, format string) string {
@@ -59,62 +59,103 @@ func (r *inferenceRules) formatsWithDateOrder(order dateOrder) (types typeSet) {
 	return types
 }
 
-// tableDateOrder is the order of day and month that all columns of a table share.
-type tableDateOrder struct {
-	matchingFormats, swappedFormats typeSet // the formats with this order, and the formats with the opposite order
-	// isCertain means that the job's format or a column's values allow no other order.
-	isCertain bool
-}
-
-// inferDateOrder decides whether the day or the month comes first in a table's dates. If the job specifies a format,
-// that format decides. Otherwise the first column that fits only one order decides. If there is no such column, the day
-// comes first, unless the times use AM and PM.
-func (r *inferenceRules) inferDateOrder(columns []typeGuess) tableDateOrder {
+// inferDateOrder returns the formats that have the order of a table's dates. If the job specifies a format, that
+// format decides. Otherwise the columns that fit only one order decide, provided that they agree. The result is empty
+// if the order is unknown.
+func (r *inferenceRules) inferDateOrder(columns []columnGuess) (formats typeSet) {
 	day := r.formatsWithDateOrder(dayFirst)
 	month := r.formatsWithDateOrder(monthFirst)
-
-	// Each entry is a set of formats that are still possible. The job's first format with an order takes precedence.
-	specified := r.userSpecifiedFormats & (day | month)
-	evidence := []typeSet{specified & -specified}
-	for i := range columns {
-		evidence = append(evidence, columns[i].remainingTypes())
-	}
-
-	order := tableDateOrder{matchingFormats: day, swappedFormats: month}
-	for _, types := range evidence {
+	orderOf := func(types typeSet) typeSet {
 		switch {
 		case types == 0:
-		case types&^day == 0: // only day-first formats fit
-			return tableDateOrder{day, month, true}
-		case types&^month == 0: // only month-first formats fit
-			return tableDateOrder{month, day, true}
-		case types&-types&month != 0: // the preferred format is month-first, as with AM and PM
-			order = tableDateOrder{matchingFormats: month, swappedFormats: day}
+		case types&^day == 0:
+			return day
+		case types&^month == 0:
+			return month
 		}
+		return 0
 	}
-	return order
+
+	if specified := r.userSpecifiedFormats & (day | month); specified != 0 {
+		return orderOf(specified & -specified)
+	}
+	for i := range columns {
+		formats |= orderOf(columns[i].remainingTypes())
+	}
+	return orderOf(formats)
 }
 
-// chooseColumnFormat picks a format with the table's order of day and month for a date or time column. A column in the
-// job's own format is left unchanged. If the column's values fit only the opposite order, its type becomes VARCHAR.
-func (o tableDateOrder) chooseColumnFormat(g *typeGuess, c *Column) {
+// readDates sets the readings of a column whose values fit strptime formats, and any doubt about them. The argument
+// tableFormats is the result of inferDateOrder.
+func (g *typeGuess) readDates(tableFormats typeSet, c *Column) {
 	types := g.remainingTypes()
-	if c.TimeFormat == "" || types&g.rules.userSpecifiedFormats != 0 {
+	if types&g.rules.userSpecifiedFormats != 0 {
+		c.Readings, _ = g.readings()
 		return
 	}
 
-	if types&^o.swappedFormats == 0 {
-		c.Type, c.Ambiguity = "VARCHAR", TypeAmbiguity{Evidence: "another order of day and month than the table", AlternativeType: c.Type}
-		return
+	// Keep the preferred format for each order.
+	var inTableOrder []Reading
+	for rest := types; rest != 0; rest &= rest - 1 {
+		r := Reading{FutureDate: g.futureDates[rest&-rest]}
+		r.Type, r.TimeFormat = g.rules.typeForBit(bits.TrailingZeros64(uint64(rest)))
+		if !slices.ContainsFunc(c.Readings, func(known Reading) bool { return HaveSameDateOrder(known.TimeFormat, r.TimeFormat) }) {
+			c.Readings = append(c.Readings, r)
+		}
+		if rest&-rest&tableFormats != 0 {
+			inTableOrder = append(inTableOrder, r)
+		}
 	}
 
-	types &^= o.swappedFormats
-	if o.isCertain && types&o.matchingFormats != 0 {
-		types &= o.matchingFormats
+	all := c.Readings
+	switch dotted := slices.IndexFunc(all, func(r Reading) bool { return strings.HasPrefix(r.TimeFormat, "%d.") }); {
+	case dotted >= 0:
+		c.Choose(all[dotted])
+		// Keep the other order, in case an earlier run of the job has seen dates that fit only that.
+		c.Readings = append(c.Readings, slices.Delete(all, dotted, dotted+1)...)
+	case len(inTableOrder) > 0:
+		c.Choose(inTableOrder[0])
+	case len(all) == 1:
+		c.Choose(all[0])
+	default:
+		c.Doubt = Doubt{Kind: DateOrderDoubt, Example: g.exampleDate}
 	}
-	c.Type, c.TimeFormat = g.rules.typeForBit(bits.TrailingZeros64(uint64(types)))
-	c.ExampleDate = g.exampleDate
-	c.IsDateOrderGuessed = !o.isCertain && types&-types&o.matchingFormats != 0
+}
+
+// NarrowDateOrder drops the readings of a column with a DateOrderDoubt that a further value contradicts. It ignores a
+// value that fits none of them.
+func (c *Column) NarrowDateOrder(value string) {
+	text := bytes.TrimSpace([]byte(value))
+	contradicts := func(r Reading) bool {
+		_, ok := parseStrptime(text, r.TimeFormat)
+		return !ok
+	}
+	if !slices.ContainsFunc(c.Readings, contradicts) {
+		return
+	}
+	if fitting := slices.DeleteFunc(slices.Clone(c.Readings), contradicts); len(fitting) > 0 {
+		c.Readings = fitting
+	}
+}
+
+// recordFutureDate remembers a value if one of the given formats has a two-digit year that puts it in the future.
+func (g *typeGuess) recordFutureDate(value []byte, formats typeSet) {
+	for rest := formats &^ (firstTimeFormatBit - 1); rest != 0; rest &= rest - 1 {
+		_, format := g.rules.typeForBit(bits.TrailingZeros64(uint64(rest)))
+		if !strings.Contains(format, "%y") || g.futureDates[rest&-rest] != "" || !isInFuture(value, format) {
+			continue
+		}
+		if g.futureDates == nil {
+			g.futureDates = map[typeSet]string{}
+		}
+		g.futureDates[rest&-rest] = string(value)
+	}
+}
+
+// isInFuture reports whether a time has yet to come in every time zone.
+func isInFuture(value []byte, format string) bool {
+	m, ok := parseStrptime(value, format)
+	return ok && m.wallSeconds > time.Now().Unix()+secondsPerDay
 }
 
 // dayEqualsMonth reports whether a date's first two numbers are equal, so that it reads the same in both orders.
@@ -122,16 +163,4 @@ func dayEqualsMonth(date []byte) bool {
 	first, rest := cutDigits(date)
 	second, _ := cutDigits(rest[min(1, len(rest)):])
 	return bytes.Equal(bytes.TrimLeft(first, "0"), bytes.TrimLeft(second, "0"))
-}
-
-// swappedDateFormatFor computes TypeMismatch.ActualTimeFormat for a value that the builder has refused.
-func (b *columnBuilder) swappedDateFormatFor(value []byte) string {
-	if !b.column.IsDateOrderGuessed || b.kind != kindTime {
-		return ""
-	}
-	other := SwapDayAndMonth(b.column.TimeFormat)
-	if _, ok := parseStrptime(bytes.TrimSpace(value), other); !ok {
-		return ""
-	}
-	return other
 }

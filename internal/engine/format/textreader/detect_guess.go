@@ -99,6 +99,8 @@ type typeGuess struct {
 	// exampleDate is a value in one of the rules' formats, preferably a value for which the order of day and month
 	// matters.
 	exampleDate string
+	// futureDates has a value for each format with a two-digit year that puts the value in the future.
+	futureDates map[typeSet]string
 }
 
 // addValue refines the guess with a value, which must not be NULL.
@@ -128,6 +130,9 @@ func (g *typeGuess) addValue(value []byte) {
 
 	if fits >= firstTimeFormatBit && (g.exampleDate == "" || dayEqualsMonth([]byte(g.exampleDate))) {
 		g.exampleDate = string(value)
+	}
+	if fits >= firstTimeFormatBit {
+		g.recordFutureDate(value, fits)
 	}
 	g.ruledOutTypes |= ^(fits & candidates)
 }
@@ -220,62 +225,7 @@ func (g *typeGuess) bestType() (typ, format string) {
 	if types == 0 {
 		return "VARCHAR", ""
 	}
-
-	// A DOUBLE would make the versions 1.1 and 1.10 equal.
-	if types&-types == typeDouble && g.versionDetector.mayBeVersions() && g.versionDetector.findEqualValuedPair() != nil {
-		return "VARCHAR", ""
-	}
 	return g.rules.typeForBit(bits.TrailingZeros64(uint64(types)))
-}
-
-// TypeAmbiguity is a reason why a column may need another type than the guessed one.
-type TypeAmbiguity struct {
-	// Evidence completes the sentence "The column has …". It is empty if the guessed type is certain.
-	Evidence string
-	// AlternativeType is the type that the column may need instead.
-	AlternativeType string
-}
-
-// ambiguity returns a reason why the guessed type may be wrong, if there is one.
-func (g *typeGuess) ambiguity() TypeAmbiguity {
-	switch types := g.remainingTypes(); types & -types {
-	case typeNumberAsText:
-		if g.exampleNonstandardExponent != "" {
-			return TypeAmbiguity{"codes such as " + g.exampleNonstandardExponent, "DOUBLE"}
-		}
-		return TypeAmbiguity{"more digits than a DOUBLE holds", "DOUBLE"}
-	case typeMixedZonesAsText:
-		return TypeAmbiguity{"times with and without a zone", "TIMESTAMPTZ"}
-	case typeTimestamp:
-		if g.hasNanoseconds {
-			return TypeAmbiguity{"nanoseconds", "TIMESTAMP_NS"}
-		}
-	case typeTimestampTZ:
-		if g.hasNanoseconds {
-			return TypeAmbiguity{"nanoseconds", "VARCHAR"}
-		}
-	case typeDouble:
-		return g.ambiguityOfDouble()
-	}
-	return TypeAmbiguity{}
-}
-
-// ambiguityOfDouble is ambiguity for a column whose values all parse as a DOUBLE, but may be versions or codes.
-func (g *typeGuess) ambiguityOfDouble() TypeAmbiguity {
-	both := func(pair []string) string { return "both " + strings.Join(pair, " and ") }
-	switch equalPair := g.versionDetector.findEqualValuedPair(); {
-	case equalPair != nil && g.versionDetector.mayBeVersions():
-		return TypeAmbiguity{both(equalPair), "DOUBLE"}
-	case equalPair != nil:
-		return TypeAmbiguity{both(equalPair), "VARCHAR"}
-	case g.versionDetector.mayBeVersions() && g.versionDetector.findMisorderedPair() != nil:
-		return TypeAmbiguity{both(g.versionDetector.findMisorderedPair()), "VARCHAR"}
-	case g.versionDetector.mayBeVersions() && g.versionDetector.findVersionLikePair() != nil:
-		return TypeAmbiguity{both(g.versionDetector.findVersionLikePair()), "VARCHAR"}
-	case !g.hasNonInteger && !isInfOrNaN([]byte(g.exampleWordLikeNumber)):
-		return TypeAmbiguity{g.exampleWordLikeNumber + " among integers", "VARCHAR"}
-	}
-	return TypeAmbiguity{}
 }
 
 // candidateNumberTypes returns the number types that suit a value. It returns no types for a code such as 007. The
@@ -390,10 +340,15 @@ func (b *columnBuilder) widerTypeFor(value []byte) string {
 		if !b.column.IsEmptyInSample || len(value) == 0 {
 			return ""
 		}
-		g := typeGuess{rules: &inferenceRules{excludedTypes: ^numericTypes, dialect: b.options.Dialect}}
-		g.addValue(value)
-		if typ, _ := g.bestType(); typ != "VARCHAR" {
+		normalized, ok := b.toPlainNotation(nil, value)
+		g := typeGuess{rules: &inferenceRules{excludedTypes: ^numericTypes, dialect: Dialect{Format: b.options.Format}}}
+		g.addValue(normalized)
+		if typ, _ := g.bestType(); ok && typ != "VARCHAR" {
 			return typ
+		}
+		// Start from the narrowest type, which then refuses the value for its separators.
+		if b.options.Format == CSV && HasNumberSeparators(value) {
+			return "BIGINT"
 		}
 	case kindInteger, kindDecimal, kindFloat:
 		return b.widerNumericTypeFor(value)
@@ -411,8 +366,9 @@ func (b *columnBuilder) widerTypeFor(value []byte) string {
 
 // widerNumericTypeFor is widerTypeFor for a numeric column. It returns the first type that keeps the value exact.
 func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
-	if b.options.Format == CSV && b.options.DecimalMark|b.options.ThousandsSeparator != 0 {
-		value, _ = b.options.normalizeNumber(nil, value)
+	value, fitsNotation := b.toPlainNotation(nil, value)
+	if !fitsNotation {
+		return ""
 	}
 
 	n, ok := parseNumberLiteral(value)

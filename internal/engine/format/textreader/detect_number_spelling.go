@@ -15,7 +15,7 @@ import (
 //   - Codes are text: 01220, +4930, 12e3 (looksLikeIdentifier).
 //   - Numbers that a DOUBLE would change are text (losesDigitsAsDouble).
 //   - nan, inf and 1e5 are numbers only if the column has other numbers (isWordLikeNumber).
-//   - Versions are text: 1.10 in a column with 1.1 (versionNumberDetector).
+//   - 3.10 may be a version if the column also has 3.1 or 3.9 (versionNumberDetector).
 //
 // Detection applies these rules to the sample. If a column's type was guessed, the decoder applies them to each
 // later value too. JSON's syntax already says which values are numbers, so only losesDigitsAsDouble applies to JSON.
@@ -147,89 +147,85 @@ func (d *versionNumberDetector) mayBeVersions() bool {
 	return !d.hasNonVersionValue && !d.hasEnoughValues()
 }
 
-// findEqualValuedPair returns two different texts for the same number, such as 1.1 and 1.10, or nil if there are none.
-func (d *versionNumberDetector) findEqualValuedPair() []string {
-	first := map[string]string{}
+// String returns the numbers in the format of Column.SampledVersionNumbers.
+func (d *versionNumberDetector) String() string { return strings.Join(d.distinctTexts, " ") }
+
+// findVersionPair returns two numbers that look like versions beside each other, or nil if there are none.
+func (d *versionNumberDetector) findVersionPair() []string {
+	if !d.mayBeVersions() {
+		return nil
+	}
+	rivals := versionRivals(d.distinctTexts)
 	for _, text := range d.distinctTexts {
-		short := strings.TrimRight(text, "0")
-		if earlier, found := first[short]; found && !strings.HasSuffix(short, ".") {
-			return []string{earlier, text}
+		if earlier, found := rivals[text]; found {
+			return []string{text, earlier}
 		}
-		first[short] = text
 	}
 	return nil
 }
 
-// findMisorderedPair looks for two texts such as 1.9 and 1.10, which sort differently as numbers and as versions. It
-// returns the pair, or nil if there is none.
-func (d *versionNumberDetector) findMisorderedPair() []string {
-	for _, text := range d.distinctTexts {
-		whole, fraction, _ := strings.Cut(text, ".")
-		if len(fraction) != 2 || fraction[1] != '0' {
-			continue
-		}
-		isLater := func(other string) bool {
-			return len(other) == len(text)-1 && strings.HasPrefix(other, whole+".") && other > text
-		}
-		if i := slices.IndexFunc(d.distinctTexts, isLater); i >= 0 {
-			return []string{d.distinctTexts[i], text}
-		}
+func describeVersionPair(pair []string) string {
+	return "both " + strings.Join(pair, " and ") + ", which may be versions"
+}
+
+// MergeSampledVersions combines the numbers of an earlier sample with a column's own SampledVersionNumbers. The column
+// becomes doubtful if they look like versions together.
+func (c *Column) MergeSampledVersions(earlier string) {
+	var d versionNumberDetector
+	for text := range strings.FieldsSeq(earlier + " " + c.SampledVersionNumbers) {
+		digits, places, _ := parseShortDecimal([]byte(text))
+		d.addDecimal([]byte(text), digits, places)
 	}
-	return nil
+
+	c.SampledVersionNumbers = ""
+	if d.mayBeVersions() {
+		c.SampledVersionNumbers = d.String()
+	}
+	if pair := d.findVersionPair(); pair != nil {
+		c.Doubt.Kind = VersionDoubt
+		c.Doubt.Evidence = describeVersionPair(pair)
+		c.applyFirstReading()
+	}
 }
 
 // maxPlausibleMinorVersion is the highest minor version number that is still plausible, as in 3.39. The digits after
-// the point usually go higher in prices and measurements.
+// the point usually go higher in prices and measurements, so 9.50 is a number beside both 9.5 and 9.9.
 const maxPlausibleMinorVersion = 39
 
-// findVersionLikePair looks for a text such as 3.10 and a second text that suggests versions: the next version (3.11),
-// or a number with fewer decimal places (2.7). It returns both texts, or nil.
-func (d *versionNumberDetector) findVersionLikePair() []string {
-	minorOf := func(text string) string { return text[strings.IndexByte(text, '.')+1:] }
-	isHigh := func(text string) bool {
-		n, err := strconv.Atoi(minorOf(text))
+// versionRivals returns the texts that would look like versions beside the given numbers, each with one such number.
+// 3.10 and 3.1 are always rivals, because a DOUBLE makes them equal. 3.10 and 3.9 are rivals unless one of the numbers
+// has an implausible minor version.
+func versionRivals(numbers []string) map[string]string {
+	hasHighMinor := slices.ContainsFunc(numbers, func(text string) bool {
+		_, minor, _ := strings.Cut(text, ".")
+		n, err := strconv.Atoi(minor)
 		return err != nil || n > maxPlausibleMinorVersion
-	}
-	if slices.ContainsFunc(d.distinctTexts, isHigh) {
-		return nil
-	}
+	})
 
-	for _, text := range d.distinctTexts {
-		suggests := func(other string) bool { return other == text[:len(text)-1]+"1" || len(minorOf(other)) == 1 }
-		if !losesTrailingZero(text) {
-			continue
+	rivals := map[string]string{}
+	for _, text := range numbers {
+		major, minor, _ := strings.Cut(text, ".")
+		for tens := 10; tens <= maxPlausibleMinorVersion; tens += 10 {
+			round := strconv.Itoa(tens)
+			if minor == round[:1] || len(minor) == 1 && !hasHighMinor {
+				rivals[major+"."+round] = text
+			}
+			for digit := 0; digit <= 9 && minor == round; digit++ {
+				if digit == tens/10 || !hasHighMinor {
+					rivals[major+"."+strconv.Itoa(digit)] = text
+				}
+			}
 		}
-		if i := slices.IndexFunc(d.distinctTexts, suggests); i >= 0 {
-			return []string{text, d.distinctTexts[i]}
-		}
 	}
-	return nil
+	return rivals
 }
 
-// losesTrailingZero reports whether a decimal would lose its trailing zero when stored as a DOUBLE, as 1.10 becomes
-// 1.1.
-func losesTrailingZero(text string) bool {
-	return strings.HasSuffix(text, "0") && !strings.HasSuffix(text, ".0")
-}
-
-// ambiguityFromColumnName returns an ambiguity of the type DOUBLE if two things hold: the column's name suggests
-// version numbers, and the conversion would change the spelling of one of its values.
-func (d *versionNumberDetector) ambiguityFromColumnName(column string) TypeAmbiguity {
-	name := strings.ToLower(column)
-	isNamed := name == "ver" || name == "release" || strings.HasSuffix(name, "version") && !strings.HasSuffix(name, "conversion")
-	if i := slices.IndexFunc(d.distinctTexts, losesTrailingZero); isNamed && i >= 0 {
-		return TypeAmbiguity{"versions such as " + d.distinctTexts[i], "VARCHAR"}
-	}
-	return TypeAmbiguity{}
-}
-
-// versionSpellings detects values outside the sample that are different spellings of a number in
-// Column.SampledVersionNumbers, such as 1.10 for 1.1.
+// versionSpellings detects values outside the sample that look like versions beside a number in
+// Column.SampledVersionNumbers, such as 1.10 beside 1.1.
 type versionSpellings struct {
-	// spellingByTrimmedText maps a number's text without trailing zeros to the number's spelling in the sample.
-	spellingByTrimmedText map[string]string
+	rivals map[string]string // see versionRivals
 	// suffixFilter is a quick filter, indexed by a value's last two bytes (see packLastTwoChars). An entry is true if a
-	// different spelling of a sampled number can end that way. Most values fail this test, so they need no map lookup.
+	// rival ends that way. Most values fail this test, so they need no map lookup.
 	suffixFilter [256]bool
 }
 
@@ -238,26 +234,15 @@ func packLastTwoChars(text string) byte { return text[len(text)-2]<<4 | text[len
 
 // newVersionSpellings indexes a list in the format of Column.SampledVersionNumbers.
 func newVersionSpellings(list string) *versionSpellings {
-	v := &versionSpellings{spellingByTrimmedText: map[string]string{}}
-	for text := range strings.FieldsSeq(list) {
-		short := strings.TrimRight(text, "0")
-		if len(short) < len("1.1") || strings.HasSuffix(short, ".") {
-			continue
-		}
-		v.spellingByTrimmedText[short] = text
-		for _, spelling := range []string{short, short + "0", short + "00", short + "000"} {
-			v.suffixFilter[packLastTwoChars(spelling)] = v.suffixFilter[packLastTwoChars(spelling)] || spelling != text
-		}
+	v := &versionSpellings{rivals: versionRivals(strings.Fields(list))}
+	for rival := range v.rivals {
+		v.suffixFilter[packLastTwoChars(rival)] = true
 	}
 	return v
 }
 
-// conflictsWithSample reports whether the sample has the same number as value, but spelled differently.
+// conflictsWithSample reports whether a value looks like a version beside the sampled numbers.
 func (v *versionSpellings) conflictsWithSample(value []byte) bool {
 	text := strings.TrimSpace(unsafeString(value))
-	if len(text) < len("1.1") || !v.suffixFilter[packLastTwoChars(text)] {
-		return false
-	}
-	written, found := v.spellingByTrimmedText[strings.TrimRight(text, "0")]
-	return found && written != text
+	return len(text) >= len("1.1") && v.suffixFilter[packLastTwoChars(text)] && v.rivals[text] != ""
 }

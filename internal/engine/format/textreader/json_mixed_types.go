@@ -2,6 +2,7 @@ package textreader
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 )
 
@@ -64,7 +65,7 @@ var mixedColumnRules = inferenceRules{excludedTypes: typeBoolean | typeTime, dia
 // MixedTypeInferrer finds the type of a column whose values come from CSV fields, from JSON values, or from both.
 type MixedTypeInferrer struct {
 	jsonValues   jsonDetector
-	overallGuess typeGuess // the guess over all values
+	overallGuess columnGuess // the guess over all values
 	hasCSVFields bool
 }
 
@@ -85,29 +86,34 @@ func (m *MixedTypeInferrer) addText(text string) {
 	m.overallGuess.addValue([]byte(text))
 }
 
-// Ambiguity returns any ambiguity in the type that was guessed from the CSV fields.
-func (m *MixedTypeInferrer) Ambiguity() TypeAmbiguity {
-	if !m.hasCSVFields {
-		return TypeAmbiguity{}
-	}
-	return m.overallGuess.ambiguity()
-}
-
-// Type returns a type that holds all values. If scalar values of several kinds are mixed, the type is VARCHAR.
-func (m *MixedTypeInferrer) Type() string {
+// Column returns a type that holds all values, and any doubt about it. If scalar values of several kinds are mixed,
+// the type is VARCHAR. Numbers with separators are always doubtful, because there is no table whose dialect settles them.
+func (m *MixedTypeInferrer) Column() (c Column) {
 	shape := &m.jsonValues.rootShape
-	c := shape.inferColumn(Column{})
+	g := &m.overallGuess
+	var namer sqlTypeNamer
+	c.Type = namer.typeForShape(shape, 0)
+
 	switch isNested := shape.kinds >= jsonKindArray; {
-	case isNested && (m.hasCSVFields || c.Ambiguity.Evidence != ""):
-		return "JSON"
+	case isNested && (m.hasCSVFields || namer.hasDoubtfulValue):
+		c.Type = "JSON"
 	case isNested:
-		return c.Type
-	case m.overallGuess.hasNanoseconds, shape.stringGuess.hasNanoseconds: // a timestamp would lose digits
-		return "VARCHAR"
-	case m.hasCSVFields:
-		c.Type, _ = m.overallGuess.bestType()
-	case c.Type == "JSON", c.Type == "UUID": // JSON here means scalars of several kinds
-		return "VARCHAR"
+	case g.hasNanoseconds, shape.stringGuess.hasNanoseconds: // a timestamp would lose digits
+		c.Type = "VARCHAR"
+	case !m.hasCSVFields:
+		c = shape.inferColumn(c)
+		if c.Type == "JSON" || c.Type == "UUID" { // JSON here means scalars of several kinds
+			c.Type = "VARCHAR"
+		}
+	case g.remainingTypes() != 0:
+		c.Readings, c.Doubt = g.readings()
+		c.Doubt.Markers = g.markers
+		c.applyFirstReading()
+	case g.point.fits() && !g.point.isCode(), g.comma.fits() && !g.comma.isCode():
+		example := cmp.Or(g.comma.example, g.point.example)
+		c = Column{Type: "VARCHAR", Doubt: Doubt{Kind: SeparatorDoubt, Example: example, Markers: g.markers}}
+	default:
+		c.Type = "VARCHAR"
 	}
-	return c.Type
+	return c
 }

@@ -50,10 +50,13 @@ type jsonShape struct {
 	numberGuess      typeGuess
 	stringGuess      typeGuess // the guess for the string values
 	hasNonUUIDString bool
-	elementShape     *jsonShape
-	objectCount      int
-	fields           []*jsonFieldShape // in the order of their first appearance
-	fieldIndexByKey  map[string]int
+	// exampleString is the first string. hasWordString means that a string is neither a number nor a marker such as N/A.
+	exampleString   string
+	hasWordString   bool
+	elementShape    *jsonShape
+	objectCount     int
+	fields          []*jsonFieldShape // in the order of their first appearance
+	fieldIndexByKey map[string]int
 }
 
 type jsonFieldShape struct {
@@ -88,6 +91,13 @@ func (s *jsonShape) findOrAddField(key string) int {
 }
 
 func (s *jsonShape) addString(text []byte) {
+	if s.kinds&jsonKindString == 0 {
+		s.exampleString = string(text)
+	}
+	if !s.hasWordString {
+		_, isNumber := parseNumberLiteral(text)
+		s.hasWordString = !isNumber && !IsMarker(unsafeString(text))
+	}
 	s.kinds |= jsonKindString
 	s.hasNonUUIDString = s.hasNonUUIDString || !isUUID(text)
 	if !s.stringGuess.canOnlyBeText() && mayBeTime(text) {
@@ -175,12 +185,17 @@ func (s *jsonShape) similarity(part *jsonShape) float64 {
 
 // inferColumn returns c with its type set to the type for this shape.
 func (s *jsonShape) inferColumn(c Column) Column {
-	var t sqlTypeNamer
-	c.Type = t.typeForShape(s, 0)
-
-	if t.firstAmbiguityEvidence != "" {
-		c.Ambiguity = TypeAmbiguity{t.firstAmbiguityEvidence, (&sqlTypeNamer{useAlternativeType: true}).typeForShape(s, 0)}
+	c.Type = new(sqlTypeNamer).typeForShape(s, 0)
+	switch {
+	case s.kinds == jsonKindNumber|jsonKindString && !s.hasWordString:
+		c.Readings = []Reading{{Type: "DOUBLE"}}
+		c.Doubt.Markers = []string{s.exampleString}
+	case s.kinds == jsonKindNumber && s.numberGuess.remainingTypes() != 0:
+		c.Readings, c.Doubt = s.numberGuess.readings()
+	case s.kinds == jsonKindString && s.stringGuess.remainingTypes() != 0:
+		c.Readings, c.Doubt = s.stringGuess.readings()
 	}
+
 	if withNulls := (&sqlTypeNamer{nullOnlyFieldType: NullOnlyType}).typeForShape(s, 0); s.kinds != 0 && withNulls != c.Type {
 		c.TypeWithNullLeaves = withNulls
 	}
@@ -198,9 +213,8 @@ const NullOnlyType = `"NULL"`
 
 // sqlTypeNamer builds the SQL type name for one column.
 type sqlTypeNamer struct {
-	useAlternativeType     bool   // where the guessed type is in doubt, use the alternative, TypeAmbiguity.AlternativeType
-	nullOnlyFieldType      string // the type for a field without values; VARCHAR by default
-	firstAmbiguityEvidence string // the reason for the first ambiguity, from TypeAmbiguity.Evidence
+	nullOnlyFieldType string // the type for a field without values; VARCHAR by default
+	hasDoubtfulValue  bool   // some numbers or times have kept their text
 }
 
 // typeForShape returns the SQL type for a shape at the given nesting depth.
@@ -226,16 +240,11 @@ func (t *sqlTypeNamer) typeForShape(s *jsonShape, depth int) string {
 	return cmp.Or(t.nullOnlyFieldType, "VARCHAR")
 }
 
-// typeForGuess returns the type that a guess has found, or fallback if that type is VARCHAR. It also records the first
-// ambiguity.
+// typeForGuess returns the type that a guess has found, or fallback if that type is VARCHAR.
 func (t *sqlTypeNamer) typeForGuess(g *typeGuess, fallback string) string {
 	typ, _ := g.bestType()
-	ambiguity := g.ambiguity()
-	t.firstAmbiguityEvidence = cmp.Or(t.firstAmbiguityEvidence, ambiguity.Evidence)
-	switch {
-	case t.useAlternativeType && ambiguity.Evidence != "":
-		return ambiguity.AlternativeType
-	case typ == "VARCHAR":
+	if typ == "VARCHAR" {
+		t.hasDoubtfulValue = t.hasDoubtfulValue || g.remainingTypes() != 0
 		return fallback
 	}
 	return typ

@@ -30,14 +30,15 @@ import (
 //  1. An incremental job merges it with the columns of its last run (columns_inherit.go).
 //  2. The job's declared types and --all-text override the guesses.
 //  3. The columns that come from the files' paths are added (partition_columns.go).
-//  4. If the job was restarted because a value didn't fit, the guessed types are widened (widen.go).
+//  4. The job stops if it computes with a column whose text has two readings (doubts.go).
+//  5. If the job was restarted because a value didn't fit, the guessed types are widened (widen.go).
 //
 // Steps 1 and 2 edit in.plan.Columns. Step 3 builds in.columns, which shares its elements with that list.
 
 // inferColumns finds the input's columns and their types, once. For text, it doesn't need DuckDB.
 func (in *Input) inferColumns(ctx context.Context) (err error) {
 	if in.columns != nil {
-		return nil
+		return in.columnsErr
 	}
 
 	switch in.sniffResult.Format {
@@ -75,10 +76,12 @@ func (in *Input) inferColumns(ctx context.Context) (err error) {
 	in.columns = slices.Clone(in.plan.GetColumns())
 	filenameErr := in.addFilenameColumn()
 	in.addPartitionColumns(ctx)
+	doubtErr := in.resolveDoubts(ctx)
 	refineErr := in.refineGuessedTypes(ctx)
 	nextRunErr := in.buildNextRunSchema()
-	in.warnAmbiguousColumns()
-	return cmp.Or(filenameErr, refineErr, nextRunErr)
+	in.dropNeedlessVersionChecks()
+	in.columnsErr = cmp.Or(filenameErr, doubtErr, refineErr, nextRunErr)
+	return in.columnsErr
 }
 
 // unifyFileSchemas finds DuckDB's types for the columns of files with a schema.
@@ -366,34 +369,48 @@ func (in *Input) inferJSONColumns(ctx context.Context) error {
 
 // setDetectedColumns sets the plan's columns to the detected columns.
 func (in *Input) setDetectedColumns(columns []textreader.Column) {
-	in.plan.Columns = toProtoColumns(columns)
+	in.plan.Columns = make([]*workpb.Column, len(columns))
 	in.detectedColumns = map[*workpb.Column]*textreader.Column{}
-	for i, c := range in.plan.Columns {
-		in.detectedColumns[c] = &columns[i]
+	for i := range columns {
+		detected := &columns[i]
+		c := &workpb.Column{
+			Name:    detected.Name,
+			Guessed: true,
+			Empty:   detected.IsEmptyInSample,
+			Whole:   detected.Source == textreader.SourceRecord,
+		}
+		if detected.Source == textreader.SourceField && detected.SourceKey != detected.Name {
+			c.Member = &detected.SourceKey
+		}
+		in.plan.Columns[i] = c
+		in.detectedColumns[c] = detected
+		in.applyDetectedType(c)
 	}
 }
 
-// toProtoColumns converts the columns that the reader has detected.
-func toProtoColumns(columns []textreader.Column) []*workpb.Column {
-	list := make([]*workpb.Column, len(columns))
-	for i, c := range columns {
-		list[i] = &workpb.Column{
-			Name:         c.Name,
-			Type:         c.Type,
-			Guessed:      true,
-			Empty:        c.IsEmptyInSample,
-			Whole:        c.Source == textreader.SourceRecord,
-			Versions:     c.SampledVersionNumbers,
-			OrderGuessed: c.IsDateOrderGuessed,
-		}
-		if c.Source == textreader.SourceField && c.SourceKey != c.Name {
-			list[i].Member = &c.SourceKey
-		}
-		if c.TimeFormat != "" {
-			list[i].TimeFormat = &c.TimeFormat
-		}
+// applyDetectedType gives a column the type and the format that detection has found for it.
+func (in *Input) applyDetectedType(c *workpb.Column) {
+	detected := in.detectedColumns[c]
+	in.setReading(c, textreader.Reading{Type: detected.Type, TimeFormat: detected.TimeFormat, Notation: detected.Notation})
+	c.Versions = detected.SampledVersionNumbers
+	c.Doubtful = detected.Doubt.Exists()
+}
+
+// setReading sets how the text of a column is converted.
+func (in *Input) setReading(c *workpb.Column, r textreader.Reading) {
+	c.Type = r.Type
+	c.Notation = workpb.Notation(r.Notation)
+	c.TimeFormat = nil
+	if r.TimeFormat != "" {
+		c.TimeFormat = &r.TimeFormat
 	}
-	return list
+	c.CenturyGuessed = strings.Contains(r.TimeFormat, "%y") && !in.isSpecifiedFormat(r.TimeFormat)
+	c.Doubtful = false
+}
+
+// isSpecifiedFormat reports whether a time format comes from the job's options.
+func (in *Input) isSpecifiedFormat(timeFormat string) bool {
+	return timeFormat == in.Source.GetCsv().GetDateFormat() || timeFormat == in.Source.GetCsv().GetTimestampFormat()
 }
 
 // applyTypeOverrides replaces detected types with the types that the job declares. If this job replaces an earlier job,
@@ -407,10 +424,7 @@ func (in *Input) applyTypeOverrides(ctx context.Context) error {
 			// field of a STRUCT.
 			followsSchema := c.GetOfSchema() && in.HasQueryChanged
 			if i >= 0 && c.GetType() != "" && !followsSchema {
-				had := in.PreviousPlan.GetColumns()[i]
-				c.Type = had.GetType()
-				c.TimeFormat = had.TimeFormat
-				c.OrderGuessed = had.GetOrderGuessed()
+				in.keepEarlierType(c, in.PreviousPlan.GetColumns()[i])
 			}
 		}
 	}
@@ -456,22 +470,45 @@ func (in *Input) applyAllTextOption() error {
 	return nil
 }
 
-// setDeclaredType gives a detected column the type that the job declares. A time column keeps the format that was
-// detected in the sample, or else uses the format from the job's options.
+// setDeclaredType gives a detected column the type that the job declares. The column keeps the time format or the
+// separators that were detected in the sample, or else uses those from the job's options. It stays doubtful if it is a
+// date whose order or century is unknown, because a type doesn't settle that.
 func (in *Input) setDeclaredType(c *workpb.Column, typ string) {
-	isTime := func(typ string) bool { return typ == "DATE" || strings.HasPrefix(typ, "TIMESTAMP") }
-	switch csv := in.Source.GetCsv(); {
-	case isTime(typ) && (isTime(c.GetType()) || c.TimeFormat != nil): // keep the detected format
-	case typ == "DATE" && csv.GetDateFormat() != "":
-		c.TimeFormat = csv.DateFormat
-	case typ != "DATE" && isTime(typ) && csv.GetTimestampFormat() != "":
-		c.TimeFormat = csv.TimestampFormat
-	default:
-		c.TimeFormat = nil
-		c.OrderGuessed = false
+	r := textreader.Reading{TimeFormat: c.GetTimeFormat(), Notation: textreader.Notation(c.GetNotation())}
+	isDetectedTime := isDateOrTimestamp(c.GetType()) || c.TimeFormat != nil
+	isCenturyGuessed := c.GetCenturyGuessed()
+	var doubt textreader.DoubtKind
+	if detected := in.detectedColumns[c]; c.GetDoubtful() && detected != nil && len(detected.Readings) > 0 {
+		r = detected.Readings[0]
+		doubt = detected.Doubt.Kind
+		isDetectedTime = isDateOrTimestamp(r.Type)
+		isCenturyGuessed = true
 	}
 
-	c.Type = typ
+	switch csv := in.Source.GetCsv(); {
+	case !isDateOrTimestamp(typ):
+		r.TimeFormat = ""
+	case isDetectedTime: // keep the detected format
+	case typ == "DATE":
+		r.TimeFormat = csv.GetDateFormat()
+	default:
+		r.TimeFormat = csv.GetTimestampFormat()
+	}
+
+	// A declared fraction is read as a cast would read it. An integer must not take 2.000 for 2, nor any type 1,500 for 1500.
+	switch isUnknown := doubt == textreader.SeparatorDoubt || r.Notation == textreader.UnknownNotation; {
+	case isUnknown && sqltype.IsInteger(typ):
+		r.Notation = textreader.UnknownNotation
+	case isUnknown, !sqltype.IsNumber(typ):
+		r.Notation = textreader.PlainNotation
+	}
+
+	r.Type = typ
+	in.setReading(c, r)
+	c.CenturyGuessed = c.GetCenturyGuessed() && isCenturyGuessed
+	c.Doubtful = isDateOrTimestamp(typ) && (doubt == textreader.DateOrderDoubt || doubt == textreader.CenturyDoubt)
 	c.Guessed = false
 	c.OfSchema = false
 }
+
+func isDateOrTimestamp(typ string) bool { return typ == "DATE" || strings.HasPrefix(typ, "TIMESTAMP") }

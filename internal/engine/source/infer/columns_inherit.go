@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -95,24 +96,64 @@ func (in *Input) mergeLastRunType(c, earlier *workpb.Column) {
 	switch detected := in.detectedColumns[c]; {
 	case earlier.GetEmpty(): // earlier runs saw no value, so this run's guess stands
 	case detected.IsEmptyInSample: // this run saw no value, so the earlier type stands
-		c.Type = earlier.GetType()
-		c.TimeFormat = earlier.TimeFormat
-		c.OrderGuessed = earlier.GetOrderGuessed()
+		in.keepEarlierType(c, earlier)
+		c.Versions = earlier.GetVersions()
 		c.Empty = false
 		detected.IsEmptyInSample = false
+	case earlier.GetType() == "VARCHAR":
+		in.keepEarlierType(c, earlier)
 	default:
-		// If this run's dates fit either order of day and month, follow the earlier runs.
-		if c.GetOrderGuessed() && swapsDayAndMonth(c.GetTimeFormat(), earlier.GetTimeFormat()) {
-			c.TimeFormat = new(textreader.SwapDayAndMonth(c.GetTimeFormat()))
-		}
-		if c.GetTimeFormat() == earlier.GetTimeFormat() {
-			c.OrderGuessed = c.GetOrderGuessed() && earlier.GetOrderGuessed()
-		}
+		in.followEarlierReading(c, earlier)
 		c.Type = textreader.UnifyTypes(earlier.GetType(), c.GetType())
-		if c.GetType() == "VARCHAR" {
-			c.TimeFormat = nil
-			c.OrderGuessed = false
+	}
+}
+
+// keepEarlierType makes a column read its text exactly as an earlier plan has. If that plan kept the text because of a
+// doubt, the column stays doubtful, even if the new values have only one reading.
+func (in *Input) keepEarlierType(c, earlier *workpb.Column) {
+	if detected := in.detectedColumns[c]; detected != nil && earlier.GetDoubtful() && !detected.Doubt.Exists() {
+		detected.Doubt = textreader.Doubt{Kind: textreader.TypeDoubt, Evidence: "kept its text in earlier runs"}
+	}
+	c.Type = earlier.GetType()
+	c.TimeFormat = earlier.TimeFormat
+	c.Notation = earlier.GetNotation()
+	c.CenturyGuessed = earlier.GetCenturyGuessed() && !in.isSpecifiedFormat(c.GetTimeFormat())
+	c.Doubtful = earlier.GetDoubtful()
+}
+
+// followEarlierReading reads a column's values as earlier runs have, if they fit that reading. For example, dates that
+// fit either order of day and month get the earlier order.
+func (in *Input) followEarlierReading(c, earlier *workpb.Column) {
+	detected := in.detectedColumns[c]
+	notation := textreader.Notation(earlier.GetNotation())
+	i := slices.IndexFunc(detected.Readings, func(r textreader.Reading) bool {
+		hasSameOrder := textreader.HaveSameDateOrder(r.TimeFormat, earlier.GetTimeFormat()) && (r.TimeFormat == "") == (earlier.TimeFormat == nil)
+		return hasSameOrder && r.Notation == notation && textreader.WidenTypes(earlier.GetType(), r.Type) != ""
+	})
+	// Plain integers look the same in every notation, so they say nothing about the new values.
+	isUninformative := sqltype.IsInteger(earlier.GetType()) && notation == textreader.PlainNotation
+	wouldChangeValues := detected.Doubt.Kind == textreader.TypeDoubt && notation == textreader.PlainNotation
+	if i >= 0 && !isUninformative && !wouldChangeValues {
+		// Leave the century to the reader, which checks it only if it did so in the earlier runs.
+		r := detected.Readings[i]
+		r.FutureDate = ""
+		keepsVersionDoubt := detected.Doubt.Kind == textreader.VersionDoubt && earlier.GetVersions() != ""
+		if !keepsVersionDoubt {
+			detected.Choose(r)
 		}
+		in.applyDetectedType(c)
+		c.CenturyGuessed = c.GetCenturyGuessed() && (earlier.GetCenturyGuessed() || !strings.Contains(earlier.GetTimeFormat(), "%y"))
+	}
+
+	// Look for versions across runs, unless the earlier runs have already read the column as ordinary decimals.
+	hasOnlyIntegers := sqltype.IsInteger(c.GetType())
+	switch {
+	case earlier.GetType() != "DOUBLE":
+	case earlier.GetVersions() == "":
+		c.Versions = ""
+	case c.GetVersions() != "" || hasOnlyIntegers:
+		detected.MergeSampledVersions(earlier.GetVersions())
+		in.applyDetectedType(c)
 	}
 }
 
@@ -217,8 +258,7 @@ func (in *Input) buildNextRunSchema() error {
 		isFromFileSchema := len(in.sniffResult.FileSchemas) > 0 && slices.Contains(in.plan.GetColumns(), current)
 		isInferred := current.GetGuessed() || isFromFileSchema || slices.Contains(in.partitionColumns, current)
 		if !isInferred {
-			// Save a time column even if its type is declared, because the order of day and month is still a
-			// guess.
+			// Save a time column even if its type is declared, because later runs keep its order of day and month.
 			if current.GetTimeFormat() != "" {
 				saved = append(saved, proto.CloneOf(current))
 				saved[len(saved)-1].Guessed = true
@@ -229,7 +269,6 @@ func (in *Input) buildNextRunSchema() error {
 		// In the saved column, Empty means that no run has seen a value yet, so that its type is only a placeholder.
 		c := proto.CloneOf(current)
 		c.Empty = earlier.GetEmpty()
-		c.Versions = ""
 		if detected := in.detectedColumns[current]; detected != nil {
 			c.Empty = detected.IsEmptyInSample
 		}
@@ -261,23 +300,11 @@ func (in *Input) buildNextRunSchema() error {
 func (in *Input) checkDateOrder(c, earlier *workpb.Column) error {
 	current := c.GetTimeFormat()
 	old := earlier.GetTimeFormat()
-	csv := in.Source.GetCsv()
-	isUserSpecified := current == csv.GetDateFormat() || current == csv.GetTimestampFormat()
-	if isUserSpecified || !swapsDayAndMonth(current, old) {
+	if in.isSpecifiedFormat(current) || !textreader.HaveOppositeDateOrder(current, old) {
 		return nil
 	}
 	return processor.FatalWithNote(note.DateOrderChanged.New("column", c.GetName(), "format", current, "old", old,
 		"unit", protocol.DateOrTimestamp(current), "table", in.FileOptions.TableNameForHints))
-}
-
-// swapsDayAndMonth reports whether one time format puts the day before the month, and the other puts the month
-// before the day.
-func swapsDayAndMonth(a, b string) bool {
-	const dayAndMonth = len("%d/%m")
-	if min(len(a), len(b)) < dayAndMonth || a[:dayAndMonth] == b[:dayAndMonth] {
-		return false
-	}
-	return strings.HasPrefix(textreader.SwapDayAndMonth(a), b[:dayAndMonth])
 }
 
 // restorePreviousColumns gives a stream whose query is unchanged the input columns of its earlier jobs. They can't be

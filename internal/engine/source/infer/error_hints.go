@@ -129,8 +129,8 @@ func (in *Input) explainRejectedType(c *workpb.Column, samples []fileSample, typ
 	}
 
 	// Every value fits, so detection has chosen text on purpose, for example to preserve leading zeros.
-	if found := in.detectedColumns[c]; found != nil && found.Ambiguity.Evidence != "" {
-		return "because it has " + found.Ambiguity.Evidence + ". To calculate with it, use " + in.formatTypesFlag(c, found.Ambiguity.AlternativeType)
+	if found := in.detectedColumns[c]; found != nil && found.Doubt.Evidence != "" && len(found.Readings) > 0 {
+		return "because it has " + found.Doubt.Evidence + ". To calculate with it, use " + in.formatTypesFlag(c, found.Readings[0].Type)
 	} else if isCSV || c.GetType() == "JSON" {
 		return "because " + typ + " would change how some of its values are written. To calculate with it, use " + in.formatTypesFlag(c, typ)
 	}

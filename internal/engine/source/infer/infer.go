@@ -103,6 +103,7 @@ type Input struct {
 	csvHeaderErr error
 
 	columns                  []*workpb.Column // the columns of the files and of their folders; nil before inferColumns
+	columnsErr               error            // the error of inferColumns, if it has set columns
 	partitionColumns         []*workpb.Column // the columns that come from folder names
 	declaredPartitionColumns []*workpb.Column // the partition columns whose types source.types declares
 	nextRunSchema            *workpb.Plan     // see TableSchema.NextRunSchema

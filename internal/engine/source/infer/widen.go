@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
@@ -44,20 +45,25 @@ func (in *Input) refineGuessedTypes(ctx context.Context) (err error) {
 	for _, c := range guessed {
 		c.Empty = c.GetEmpty() && hasUnsampledValues && !slices.Contains(in.plan.GetPassedOn(), c.GetName())
 	}
+
+	if len(in.TypeWidenings) == 0 {
+		return nil
+	}
+	in.applyTypeWidenings(in.TypeWidenings)
+	in.dropNeedlessVersionChecks()
+	in.rescanForWiderTypes(ctx, guessed)
+	return in.resolveDoubts(ctx) // a value that needs text may have two readings
+}
+
+// dropNeedlessVersionChecks turns off the reader's check for version numbers, such as 1.10 after 1.1, where it isn't
+// needed or isn't reliable. In a stream, for example, the first few records can't tell prices from versions. The check
+// would then treat 12.10 as bad after seeing 12.5.
+func (in *Input) dropNeedlessVersionChecks() {
 	for _, c := range in.plan.GetColumns() {
-		// Turn off the check that detects version numbers, such as 1.1 and 1.10, where it isn't needed or isn't
-		// reliable. In a stream, for example, the first few records can't tell prices from versions. The check
-		// would then treat 12.50 as bad after seeing 12.5.
 		if in.isFullySampled || in.IsStream || c.GetType() != "DOUBLE" {
 			c.Versions = ""
 		}
 	}
-
-	if len(in.TypeWidenings) > 0 {
-		in.applyTypeWidenings(in.TypeWidenings)
-		in.rescanForWiderTypes(ctx, guessed)
-	}
-	return nil
 }
 
 // applyTypeWidenings applies wider types, and returns the columns that have changed. A hostile worker may have chosen
@@ -69,10 +75,6 @@ func (in *Input) applyTypeWidenings(list []*pb.Widening) (changed []*workpb.Colu
 			continue
 		}
 		c := format.FindColumn(in.plan.GetColumns(), w.GetColumn())
-		if w.GetTimeFormat() != "" && c.GetOrderGuessed() {
-			changed = append(changed, in.swapGuessedDateOrders()...)
-		}
-
 		// The column was empty in the sample, but has values after all. Start from BIGINT, which text still widens
 		// to VARCHAR.
 		if c.GetEmpty() {
@@ -86,7 +88,7 @@ func (in *Input) applyTypeWidenings(list []*pb.Widening) (changed []*workpb.Colu
 				continue
 			}
 		}
-		c.Type = cmp.Or(textreader.WidenTypes(c.GetType(), w.GetWider()), c.GetType())
+		in.widenColumn(c, cmp.Or(textreader.WidenTypes(c.GetType(), w.GetWider()), c.GetType()), w.GetValue())
 		if !slices.Contains(changed, c) {
 			changed = append(changed, c)
 		}
@@ -94,27 +96,26 @@ func (in *Input) applyTypeWidenings(list []*pb.Widening) (changed []*workpb.Colu
 	return changed
 }
 
-// swapGuessedDateOrders swaps day and month in all columns whose order was guessed, and returns those columns.
-func (in *Input) swapGuessedDateOrders() (changed []*workpb.Column) {
-	for _, c := range in.plan.GetColumns() {
-		if c.GetOrderGuessed() {
-			c.TimeFormat = new(textreader.SwapDayAndMonth(c.GetTimeFormat()))
-			c.OrderGuessed = false
-			changed = append(changed, c)
-		}
+// widenColumn changes the type of a column because of a value that didn't fit. If the column becomes text, it gets the
+// doubt that the value would have raised in the sample.
+func (in *Input) widenColumn(c *workpb.Column, typ, value string) {
+	if detected := in.detectedColumns[c]; detected != nil && (typ == "VARCHAR" || typ == "JSON") {
+		detected.Type = c.GetType()
+		detected.KeepTextFor(value)
+		c.Doubtful = detected.Doubt.Exists()
 	}
-	return changed
+	// The value has a decimal point, which settles the notation.
+	if c.GetNotation() == workpb.Notation_NOTATION_UNKNOWN && !sqltype.IsInteger(typ) {
+		c.Notation = workpb.Notation_NOTATION_UNSPECIFIED
+	}
+	c.Type = typ
 }
 
 // rescanForWiderTypes widens columns until they can hold the values in the first maxRescanBytes of the input. The
 // restart was caused by one batch, but other batches may need even wider types. After a column is widened, it is
 // scanned again, because a DOUBLE can't hold every BIGINT.
 func (in *Input) rescanForWiderTypes(ctx context.Context, columns []*workpb.Column) {
-	var splits []*workpb.Split
-	for _, f := range in.plan.GetFragments() {
-		splits = append(splits, &workpb.Split{To: f.GetExtent(), Source: f})
-	}
-
+	splits := in.wholeFileSplits()
 	for len(columns) > 0 {
 		collector := &source.WideningCollector{Plan: in.plan, TableName: in.TableName, Splits: splits}
 		bytesRead := int64(0)
@@ -140,4 +141,12 @@ func (in *Input) rescanForWiderTypes(ctx context.Context, columns []*workpb.Colu
 			in.FileOptions.OnNote(protocol.WideningRestartNote(collector.Widenings))
 		}
 	}
+}
+
+// wholeFileSplits returns one split for each of the input's fragments.
+func (in *Input) wholeFileSplits() (splits []*workpb.Split) {
+	for _, f := range in.plan.GetFragments() {
+		splits = append(splits, &workpb.Split{To: f.GetExtent(), Source: f})
+	}
+	return splits
 }

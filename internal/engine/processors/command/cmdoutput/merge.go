@@ -105,9 +105,6 @@ func (t *tableBuilder) mergeOutputs(ctx context.Context, out processor.Output) e
 	case pb.Format_FORMAT_JSON:
 		return t.writeTextRows(ctx, out, appendJSONRow)
 	}
-	if len(t.step.GetColumns()) == 0 && !t.step.GetAllText() {
-		t.warnIfTypeAmbiguous()
-	}
 	return t.writeArrowRecords(ctx, out)
 }
 
@@ -141,16 +138,6 @@ func (t *tableBuilder) detectPlainText(ctx context.Context) error {
 		}
 		return nil
 	})
-}
-
-// warnIfTypeAmbiguous emits a note about the first column whose type is uncertain.
-func (t *tableBuilder) warnIfTypeAmbiguous() {
-	for _, c := range t.columns {
-		if evidence := c.typeInference.Ambiguity().Evidence; evidence != "" {
-			t.emitNote(note.GuessedOutputType.New("type", c.typeInference.Type(), "column", protocol.Truncate(c.uniqueName, maxExcerptBytes), "has", evidence))
-			return
-		}
-	}
 }
 
 func (t *tableBuilder) hasTabularOutput() bool {
@@ -238,7 +225,7 @@ func (t *tableBuilder) inferColumns(ctx context.Context) error {
 	ignore := func(*processor.BadRecord) error { return nil }
 	err := t.forEachInvocation(ctx, func(output invocationOutput) error { return t.readRows(output, observe, ignore) })
 	for _, c := range t.columns {
-		c.isNumeric = c.typeInference.Type() != "VARCHAR"
+		c.isNumeric = c.typeInference.Column().Type != "VARCHAR"
 	}
 	return err
 }
@@ -309,7 +296,7 @@ func (t *tableBuilder) writeArrowRecords(ctx context.Context, out processor.Outp
 // returns the column `line`.
 func (t *tableBuilder) typedColumns() (columns []*workpb.Column) {
 	for _, c := range t.columns {
-		typ := c.typeInference.Type()
+		typ := c.typeInference.Column().Type
 		if t.step.GetAllText() {
 			typ = "VARCHAR"
 		}

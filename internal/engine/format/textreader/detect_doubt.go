@@ -1,0 +1,160 @@
+package textreader
+
+import (
+	"bytes"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// Some text has two readings: 01/02/2026 is in January or in February, and 3.10 is a number or a version. Detection
+// never chooses between them. It gives such a column a type that keeps its text, and describes the doubt, so that the
+// caller can stop a job whose result depends on the reading.
+
+// DoubtKind is the reason why the text of a column has two readings.
+type DoubtKind uint8
+
+const (
+	// NoDoubt means that the values themselves have one reading.
+	NoDoubt DoubtKind = iota
+	// DateOrderDoubt means that the order of day, month and year is unknown. The column has a reading for each order.
+	DateOrderDoubt
+	// CenturyDoubt means that a date with a two-digit year would lie in the future.
+	CenturyDoubt
+	// SeparatorDoubt means that a point or a comma may be a decimal mark or a thousands separator, as in 1.500.
+	SeparatorDoubt
+	// MixedNotationDoubt means that some numbers have decimal points and others decimal commas. No reading fits all.
+	MixedNotationDoubt
+	// VersionDoubt means that the values may be numbers or names, as 3.10 beside 3.9. A sum shows that they are numbers.
+	VersionDoubt
+	// TypeDoubt means that the first reading is right only if the job declares its type, because the values may be
+	// codes or lists, or because the type would change them.
+	TypeDoubt
+)
+
+// Doubt describes why a column keeps its text although it looks like numbers or times.
+type Doubt struct {
+	Kind DoubtKind
+	// Example is a value with two readings. It is set for doubts about dates and separators.
+	Example string
+	// Evidence completes the sentence "The column has …". It is set for the other kinds.
+	Evidence string
+	// Markers are the column's placeholders for missing values, such as N/A. They make a column doubtful whatever Kind is.
+	Markers []string
+}
+
+// Exists reports whether there is any doubt.
+func (d Doubt) Exists() bool { return d.Kind != NoDoubt || len(d.Markers) > 0 }
+
+// Reading is a way to convert the sampled values of a column, apart from its markers.
+type Reading struct {
+	Type, TimeFormat string
+	Notation         Notation
+	// FutureDate is a value whose two-digit year this reading puts in the future, if there is one.
+	FutureDate string
+}
+
+// Choose settles how a column's values are read. The column keeps its text if it has markers, or if the reading raises
+// a doubt about the century.
+func (c *Column) Choose(r Reading) {
+	c.Readings = []Reading{r}
+	c.Doubt = Doubt{Markers: c.Doubt.Markers}
+	if r.FutureDate != "" {
+		c.Doubt.Kind = CenturyDoubt
+		c.Doubt.Example = r.FutureDate
+	}
+	c.applyFirstReading()
+}
+
+// applyFirstReading gives a column the type of its first reading, unless it is doubtful.
+func (c *Column) applyFirstReading() {
+	r := Reading{Type: "VARCHAR"}
+	if len(c.Readings) > 0 && !c.Doubt.Exists() {
+		r = c.Readings[0]
+	}
+	c.Type = r.Type
+	c.TimeFormat = r.TimeFormat
+	c.Notation = r.Notation
+}
+
+// readings returns the readings of a guess that has remaining types, and any doubt that doesn't depend on other columns.
+func (g *typeGuess) readings() ([]Reading, Doubt) {
+	doubtful := func(kind DoubtKind, typ, evidence string) ([]Reading, Doubt) {
+		return []Reading{{Type: typ}}, Doubt{Kind: kind, Evidence: evidence}
+	}
+
+	types := g.remainingTypes()
+	switch best := types & -types; {
+	case best == typeNumberAsText && g.exampleNonstandardExponent != "":
+		return doubtful(TypeDoubt, "DOUBLE", "codes such as "+g.exampleNonstandardExponent)
+	case best == typeNumberAsText:
+		return doubtful(TypeDoubt, "DOUBLE", "numbers with more digits than a DOUBLE holds")
+	case best == typeMixedZonesAsText:
+		return doubtful(TypeDoubt, TimestampTZ, "times with and without a zone")
+	case best == typeDouble && g.versionDetector.findVersionPair() != nil:
+		return doubtful(VersionDoubt, "DOUBLE", describeVersionPair(g.versionDetector.findVersionPair()))
+	case best == typeDouble && !g.hasNonInteger && !isInfOrNaN([]byte(g.exampleWordLikeNumber)):
+		return doubtful(VersionDoubt, "DOUBLE", g.exampleWordLikeNumber+" among integers, which may be a code")
+	}
+	typ, format := g.bestType()
+	return []Reading{{Type: typ, TimeFormat: format}}, Doubt{}
+}
+
+// maxMarkers limits Doubt.Markers.
+const maxMarkers = 16
+
+// spreadsheetErrorPattern matches what spreadsheets write for a formula that has failed, in any language.
+var spreadsheetErrorPattern = regexp.MustCompile(`^#(N/[AD]|NV|DIV/0!|\p{Lu}{3,12}[!?])$`)
+
+// IsMarker reports whether a text commonly stands for a missing or invalid number, as N/A and #DIV/0! do.
+func IsMarker(text string) bool {
+	text = strings.TrimSpace(text)
+	return text == "" || LooksLikeNull(text) || text[0] == '#' && spreadsheetErrorPattern.MatchString(text)
+}
+
+// addMarker adds a marker to a list, unless the list has it or is full.
+func addMarker(markers []string, marker []byte) []string {
+	if len(markers) == maxMarkers || slices.Contains(markers, unsafeString(marker)) {
+		return markers
+	}
+	return append(markers, string(marker))
+}
+
+// KeepTextFor turns a column of numbers or times into text, because of a value outside the sample that doesn't fit its
+// type. The column gets the doubt that the value would have raised in the sample, if any.
+func (c *Column) KeepTextFor(value string) {
+	text := bytes.TrimSpace([]byte(value))
+	number, isNumber := parseNumberLiteral(text)
+	_, places, _ := parseShortDecimal(text)
+	isTime := c.Type == "DATE" || strings.HasPrefix(c.Type, "TIMESTAMP")
+	moment, isISOTime := parseDateOrTimestamp(text, "")
+	_, fitsFormat := parseStrptime(text, c.TimeFormat)
+
+	r := Reading{Type: "DOUBLE"}
+	c.Doubt = Doubt{Kind: TypeDoubt, Example: value, Evidence: strconv.Quote(value) + ", which doesn't fit the type " + c.Type + " of its first values"}
+	switch {
+	case !isTime && !slices.Contains(wideningOrder, c.Type):
+		c.Doubt = Doubt{}
+	case IsMarker(value):
+		r = Reading{Type: c.Type, TimeFormat: c.TimeFormat, Notation: c.Notation}
+		c.Doubt = Doubt{Markers: []string{value}}
+	case isTime && fitsFormat:
+		r = Reading{Type: c.Type, TimeFormat: c.TimeFormat}
+		c.Doubt.Kind = CenturyDoubt
+	case isTime && isISOTime && !moment.hasZone && c.Type != TimestampTZ:
+		r.Type = "TIMESTAMP_NS"
+	case isTime && isISOTime:
+		r.Type = TimestampTZ
+	case isTime:
+		c.Doubt = Doubt{}
+	case c.SampledVersionNumbers != "" && 0 < places && places <= 2:
+		c.Doubt = Doubt{Kind: VersionDoubt, Evidence: "values such as " + value + ", which may be versions"}
+	case HasNumberSeparators(text) && (!isNumber || c.Notation == UnknownNotation):
+		c.Doubt.Kind = SeparatorDoubt
+	case !isNumber, number.looksLikeIdentifier(JSON): // a word, or a code such as 007
+		c.Doubt = Doubt{}
+	}
+	c.Readings = []Reading{r}
+	c.Type = "VARCHAR"
+}

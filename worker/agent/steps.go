@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/cmdoutput"
@@ -59,7 +60,9 @@ func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processo
 		return a.newPythonStep(job, step)
 	case *workpb.Step_Unite:
 		if printed := p.Unite.GetPrinted(); printed != nil {
-			return cmdoutput.NewMergeStep(printed), nil
+			return cmdoutput.NewMergeStep(printed, func(ctx context.Context, queries []string, columns []textreader.Column) error {
+				return planner.ResolveProgramDoubts(ctx, job, a.plannerDeps(nil), queries, columns)
+			}), nil
 		}
 		return python.NewUnifyStep(p.Unite), nil
 	case *workpb.Step_Function:

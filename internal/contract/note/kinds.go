@@ -136,7 +136,7 @@ var (
 		"the job computes with the column $column, which has $has: convert it in the query, as in $cast, "+
 			"or add $1 to treat it as text", keepAsText)
 	DoubtfulCast = defineKind("doubtful_cast", Error,
-		"the query computes with the column $column of $origin, which has $has: convert it in the query, as in $cast")
+		"the query computes with the column $column of $origin, which has $has: convert it in the query, as in $cast$advice")
 )
 
 // The remedies for an output that doesn't match its bookmark. $sink names the field of pb.Sink that has the output.

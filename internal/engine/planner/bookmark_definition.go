@@ -33,6 +33,19 @@ const (
 	stagesDefinitionKey = "the query or command"
 )
 
+// doubtsDefinitionKey is the entry that says that the doubtful columns of a job's tables keep their text.
+const doubtsDefinitionKey = "the type of doubtful columns"
+
+// guessesDoubtfulTableColumns reports whether the job continues a bookmark without doubtsDefinitionKey. Its output then
+// holds guessed readings, and because a bookmark stores no columns of tables, the job has to repeat the guesses.
+func (p *planner) guessesDoubtfulTableColumns() bool {
+	if p.bookmark == nil {
+		return false
+	}
+	earlier := p.bookmark.BaseCommit.GetDefinition()
+	return len(earlier) > 0 && earlier[doubtsDefinitionKey] == ""
+}
+
 // checkJobMatchesBookmark refuses a job whose parameters, stages or output differ from those of the earlier runs.
 func (p *planner) checkJobMatchesBookmark(ctx context.Context) error {
 	if p.bookmark == nil {
@@ -40,6 +53,9 @@ func (p *planner) checkJobMatchesBookmark(ctx context.Context) error {
 	}
 	// Store format 3 requires this entry: without it, a bookmark says that its output has nested values as text.
 	p.bookmark.Definition["the type of nested values"] = "JSON"
+	if !p.guessesDoubtfulTableColumns() {
+		p.bookmark.Definition[doubtsDefinitionKey] = "text"
+	}
 
 	if err := p.pinDefinitionEntry(paramsDefinitionKey, hashProto(&pb.JobSpec{Params: p.spec.GetParams()})); err != nil {
 		return err

@@ -35,6 +35,8 @@ type nodeOutput struct {
 	hidesBatchBoundaries bool
 	// doubtfulColumns are the columns of a stage's records that hold the text of an input's doubtful column.
 	doubtfulColumns []doubtfulCopy
+	// programOutput is set for a query whose input comes from the undeclared columns of a program.
+	programOutput *workpb.Printed
 }
 
 // storedTableName returns the name of the table in which a stage's output is stored.

@@ -259,6 +259,7 @@ func (p *planner) inferTableSchema(ctx context.Context, t *workpb.Table) error {
 
 	r := p.inferenceRequest(in, listed)
 	r.SampleBytes = tableSampleBytes
+	r.GuessesDoubtfulColumns = p.guessesDoubtfulTableColumns()
 	if err := in.inferSchema(ctx, r, listing, t.GetFiles()); err != nil {
 		return err
 	}

@@ -50,6 +50,7 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 
+	b.recordQueryOfProgramOutput(query)
 	query, suspectedColumns, err := b.traceQueryDoubts(ctx, query)
 	if err != nil {
 		return err

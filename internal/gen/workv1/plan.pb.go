@@ -6247,7 +6247,9 @@ type Printed struct {
 	// All undeclared columns of the records are VARCHAR.
 	AllText bool `protobuf:"varint,5,opt,name=all_text,json=allText,proto3" json:"all_text,omitempty"`
 	// The declared columns, which follow the tags.
-	Columns       []*Column `protobuf:"bytes,6,rep,name=columns,proto3" json:"columns,omitempty"`
+	Columns []*Column `protobuf:"bytes,6,rep,name=columns,proto3" json:"columns,omitempty"`
+	// The chain of queries that reads the records. It must not compute with a column whose text has two readings.
+	Queries       []string `protobuf:"bytes,7,rep,name=queries,proto3" json:"queries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6320,6 +6322,13 @@ func (x *Printed) GetAllText() bool {
 func (x *Printed) GetColumns() []*Column {
 	if x != nil {
 		return x.Columns
+	}
+	return nil
+}
+
+func (x *Printed) GetQueries() []string {
+	if x != nil {
+		return x.Queries
 	}
 	return nil
 }
@@ -7154,7 +7163,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\aprinted\x18\xdc\x01 \x01(\v2\x19.millrace.work.v1.PrintedR\aprinted\x12\x1f\n" +
 	"\vonly_schema\x18\x01 \x01(\bR\n" +
 	"onlySchema\x12!\n" +
-	"\freads_schema\x18\x02 \x01(\bR\vreadsSchema\"\xe3\x01\n" +
+	"\freads_schema\x18\x02 \x01(\bR\vreadsSchema\"\xfd\x01\n" +
 	"\aPrinted\x12'\n" +
 	"\x04from\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x04from\x12#\n" +
 	"\x02to\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatR\x02to\x12\x1c\n" +
@@ -7162,7 +7171,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"keeps_text\x18\x04 \x01(\bR\tkeepsText\x12\x19\n" +
 	"\ball_text\x18\x05 \x01(\bR\aallText\x122\n" +
-	"\acolumns\x18\x06 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\"r\n" +
+	"\acolumns\x18\x06 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12\x18\n" +
+	"\aqueries\x18\a \x03(\tR\aqueries\"r\n" +
 	"\bReadStep\x122\n" +
 	"\acolumns\x18\x01 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12\x18\n" +
 	"\aprogram\x18\x02 \x01(\bR\aprogram\x12\x18\n" +

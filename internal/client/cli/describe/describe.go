@@ -58,6 +58,8 @@ type Column struct {
 	// TimeFormat is the strftime format in which a text file writes the column's dates or times. It is empty for
 	// ISO 8601.
 	TimeFormat string `json:"time_format,omitempty"`
+	// IsDoubtful means that the column keeps its text because that text has two readings. It has no minimum or maximum.
+	IsDoubtful bool `json:"doubtful,omitempty"`
 	// Summary is nil until the data has been read. Only the first maxSummarizedColumns columns get a summary.
 	*Summary
 }
@@ -114,7 +116,7 @@ func New(explained *workpb.ExplainJobResponse, src *pb.Source, bytes int64) *Inp
 	}
 	for _, c := range plan.GetResultColumns() {
 		c = cmp.Or(inputColumnsByName[c.GetName()], c)
-		in.Columns = append(in.Columns, Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: c.GetTimeFormat()})
+		in.Columns = append(in.Columns, Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: c.GetTimeFormat(), IsDoubtful: c.GetDoubtful()})
 	}
 
 	in.DistinctIsExact = bytes <= maxExactDistinctBytes

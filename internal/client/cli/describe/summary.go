@@ -42,7 +42,7 @@ func (in *Input) summarizedColumns() []Column {
 
 // columnGroup is a group of columns of one type that share a single set of aggregates.
 type columnGroup struct {
-	sqlType string // the columns' type; empty if it matches unorderedTypePattern, and is then read as text
+	sqlType string // the columns' type; empty if they have no useful order, and are then read as text
 	columns []*Column
 }
 
@@ -51,7 +51,7 @@ func (in *Input) groupColumnsByType() (groups []*columnGroup, maxGroupSize int) 
 	columns := in.summarizedColumns()
 	byType := map[string]*columnGroup{}
 	for i, c := range columns {
-		if unorderedTypePattern.MatchString(c.Type) {
+		if unorderedTypePattern.MatchString(c.Type) || c.IsDoubtful {
 			c.Type = ""
 		}
 		if byType[c.Type] == nil || len(columns) <= maxColumnsWithOwnAggregates {

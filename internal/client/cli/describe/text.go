@@ -37,15 +37,19 @@ func (in *Input) WriteFormatAndColumns(to io.Writer) error {
 		writeLabelledLines(&b, "dialect", wrapCommaList(in.CSV.formatOptions())...)
 	}
 
-	var columns, times []string
+	var columns, times, doubtful []string
 	for _, c := range in.Columns {
 		columns = append(columns, c.Name+" "+c.Type)
 		if c.TimeFormat != "" {
 			times = append(times, c.Name+" as "+c.TimeFormat)
 		}
+		if c.IsDoubtful {
+			doubtful = append(doubtful, c.Name)
+		}
 	}
 	writeLabelledLines(&b, "columns", wrapCommaList(columns)...)
 	writeLabelledLines(&b, "times", wrapCommaList(times)...)
+	writeLabelledLines(&b, "doubtful", wrapCommaList(doubtful)...)
 	writeLabelledLines(&b, "notes", in.Notes...)
 
 	_, err := io.WriteString(to, b.String())

@@ -142,22 +142,14 @@ func areAllMediaFiles(r connector.ListRequest, files []*workpb.Fragment) bool {
 // without a header, with one numbered column for each list.
 func setValueListSchema(l *connector.Listing, r connector.ListRequest) {
 	for i, list := range r.Source.GetLists() {
-		name := strconv.Itoa(i + 1)
-		l.Columns = append(l.Columns, &workpb.Column{Name: name, Type: inferValueListType(r, name, list)})
+		c := textreader.Column{Name: strconv.Itoa(i + 1), Type: "VARCHAR"}
+		if r.Job.GetStages()[0].GetSql() != "" { // programs and functions get text
+			c = textreader.DetectValueList(c.Name, list.GetValues())
+		}
+		l.Columns = append(l.Columns, &workpb.Column{Name: c.Name, Type: c.Type, Doubtful: c.Doubt.Exists()})
 	}
 	l.Format = pb.Format_FORMAT_CSV
 	l.CSVDialect = &pb.Csv{Delimiter: proto.String(","), Quote: proto.String(`"`), Header: proto.Bool(false)}
-}
-
-// inferValueListType returns the type of a list's column. Programs and functions get text.
-func inferValueListType(r connector.ListRequest, column string, list *pb.ValueList) string {
-	var values textreader.MixedTypeInferrer
-	for _, value := range list.GetValues() {
-		if value != "" && r.Job.GetStages()[0].GetSql() != "" {
-			values.AddCSVField(value)
-		}
-	}
-	return values.Column().Type
 }
 
 // Follow implements connector.StreamSource.

@@ -42,6 +42,8 @@ type Doubt struct {
 	Evidence string
 	// Markers are the column's placeholders for missing values, such as N/A. They make a column doubtful whatever Kind is.
 	Markers []string
+
+	mergesValues bool // the column has two versions that are the same number, such as 1.1 and 1.10
 }
 
 // Exists reports whether there is any doubt.
@@ -65,6 +67,17 @@ func (c *Column) Choose(r Reading) {
 		c.Doubt.Example = r.FutureDate
 	}
 	c.applyFirstReading()
+}
+
+// GuessedReading ignores the doubts about a CSV column, and returns its most likely reading without separators in
+// numbers. If there is none, or if it would lose values, the result is VARCHAR.
+func (c *Column) GuessedReading() Reading {
+	i := slices.IndexFunc(c.Readings, func(r Reading) bool { return r.Notation == PlainNotation || r.Notation == UnknownNotation })
+	losesValues := len(c.Doubt.Markers) > 0 || c.Doubt.Kind == TypeDoubt || c.Doubt.mergesValues
+	if i < 0 || losesValues {
+		return Reading{Type: "VARCHAR"}
+	}
+	return Reading{Type: c.Readings[i].Type, TimeFormat: c.Readings[i].TimeFormat}
 }
 
 // applyFirstReading gives a column the type of its first reading, unless it is doubtful.
@@ -93,7 +106,10 @@ func (g *typeGuess) readings() ([]Reading, Doubt) {
 	case best == typeMixedZonesAsText:
 		return doubtful(TypeDoubt, TimestampTZ, "times with and without a zone")
 	case best == typeDouble && g.versionDetector.findVersionPair() != nil:
-		return doubtful(VersionDoubt, "DOUBLE", describeVersionPair(g.versionDetector.findVersionPair()))
+		readings, doubt := doubtful(VersionDoubt, "DOUBLE", describeVersionPair(g.versionDetector.findVersionPair()))
+		texts := g.versionDetector.distinctTexts
+		doubt.mergesValues = slices.ContainsFunc(texts, func(text string) bool { return slices.Contains(texts, text+"0") })
+		return readings, doubt
 	case best == typeDouble && !g.hasNonInteger && !isInfOrNaN([]byte(g.exampleWordLikeNumber)):
 		return doubtful(VersionDoubt, "DOUBLE", g.exampleWordLikeNumber+" among integers, which may be a code")
 	}

@@ -69,6 +69,19 @@ type MixedTypeInferrer struct {
 	hasCSVFields bool
 }
 
+// DetectValueList infers the column for a list of values, in which an empty value means NULL.
+func DetectValueList(name string, values []string) Column {
+	var m MixedTypeInferrer
+	for _, value := range values {
+		if value != "" {
+			m.AddCSVField(value)
+		}
+	}
+	c := m.Column()
+	c.Name = name
+	return c
+}
+
 // AddCSVField adds a field of CSV, which must not be empty.
 func (m *MixedTypeInferrer) AddCSVField(field string) {
 	m.hasCSVFields = true

@@ -385,7 +385,20 @@ func (in *Input) setDetectedColumns(columns []textreader.Column) {
 		in.plan.Columns[i] = c
 		in.detectedColumns[c] = detected
 		in.applyDetectedType(c)
+		if in.GuessesDoubtfulColumns {
+			in.applyGuessedReading(c)
+		}
 	}
+}
+
+// applyGuessedReading implements Request.GuessesDoubtfulColumns for a column.
+func (in *Input) applyGuessedReading(c *workpb.Column) {
+	if in.plan.GetFormat() == pb.Format_FORMAT_CSV {
+		in.setReading(c, in.detectedColumns[c].GuessedReading())
+	}
+	c.Doubtful = false
+	c.CenturyGuessed = false
+	c.Versions = ""
 }
 
 // applyDetectedType gives a column the type and the format that detection has found for it.

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -52,6 +53,23 @@ func (in *Input) resolveDoubts(ctx context.Context) error {
 		return processor.FatalWithNote(in.explainDoubt(computed[i]))
 	}
 	return nil
+}
+
+// resolveValueListDoubts is like resolveDoubts, for an input that consists of lists of values. Their connector has
+// chosen the types, and marked the doubtful columns.
+func (in *Input) resolveValueListDoubts(ctx context.Context) error {
+	for i, list := range in.Source.GetLists() {
+		c := format.FindColumn(in.plan.GetColumns(), strconv.Itoa(i+1))
+		if !c.GetDoubtful() {
+			continue
+		}
+		if in.detectedColumns == nil {
+			in.detectedColumns = map[*workpb.Column]*textreader.Column{}
+		}
+		in.detectedColumns[c] = new(textreader.DetectValueList(c.GetName(), list.GetValues()))
+		c.Guessed = true
+	}
+	return in.resolveDoubts(ctx)
 }
 
 // doubtfulColumns returns the columns whose text has two readings.
@@ -184,8 +202,10 @@ func (in *Input) explainDoubt(c *workpb.Column) *pb.Note {
 	}
 
 	switch isCSV := in.plan.GetFormat() == pb.Format_FORMAT_CSV; {
+	case len(in.Source.GetLists()) > 0:
+		return DoubtfulCastNote(detected, "the lists after :::", "")
 	case doubt.Kind == textreader.MixedNotationDoubt, len(doubt.Markers) > 0 && !isCSV:
-		has, cast := DescribeDoubt(name, detected)
+		has, cast := describeDoubt(name, detected)
 		return newNote(note.DoubtfulValues, "has", has, "cast", cast)
 	case len(doubt.Markers) > 0:
 		noun := "numbers"
@@ -206,16 +226,27 @@ func (in *Input) explainDoubt(c *workpb.Column) *pb.Note {
 	return newNote(note.DoubtfulType, "has", doubt.Evidence, "type", cmp.Or(first.Type, "DOUBLE"))
 }
 
-// DescribeDoubt describes a doubt that no option settles. The first result completes the sentence "The column has …",
+// DoubtfulCastNote returns the error for a query that computes with a doubtful column to which no option of a source
+// applies. The argument origin says where the column comes from, and advice may continue the message.
+func DoubtfulCastNote(c *textreader.Column, origin, advice string) *pb.Note {
+	name := jobspec.QuoteIdentifierIfNeeded(c.Name)
+	has, cast := describeDoubt(name, c)
+	return note.DoubtfulCast.New("column", name, "origin", origin, "has", has, "cast", cast, "advice", advice)
+}
+
+// describeDoubt describes a doubt that no option settles. The first result completes the sentence "The column has …",
 // and the second is a SQL expression that converts the column with the given quoted name.
-func DescribeDoubt(name string, c *textreader.Column) (has, cast string) {
+func describeDoubt(name string, c *textreader.Column) (has, cast string) {
 	typ := "DOUBLE"
 	if len(c.Readings) > 0 {
 		typ = c.Readings[0].Type
 	}
 	switch doubt := c.Doubt; {
-	case doubt.Kind == textreader.MixedNotationDoubt, doubt.Kind == textreader.SeparatorDoubt:
-		return cmp.Or(doubt.Evidence, fmt.Sprintf("values such as %.60q", doubt.Example)), "CAST(replace(" + name + ", ',', '.') AS DOUBLE)"
+	case doubt.Kind == textreader.MixedNotationDoubt:
+		return doubt.Evidence, "CAST(replace(" + name + ", ',', '.') AS DOUBLE)"
+	case doubt.Kind == textreader.SeparatorDoubt:
+		return fmt.Sprintf("values such as %.60q", doubt.Example), "CAST(replace(replace(" + name + ", '.', ''), ',', '.') AS DOUBLE) for " +
+			"decimal commas, or CAST(replace(" + name + ", ',', '') AS DOUBLE) for decimal points"
 	case len(doubt.Markers) > 0:
 		return fmt.Sprintf("the text %.60q among its values", doubt.Markers[0]), "TRY_CAST(" + name + " AS " + typ + ")"
 	}

@@ -79,6 +79,8 @@ type Request struct {
 	// FindPassThroughColumns returns the columns that the job's queries only copy to their result, so that a restart
 	// may read them as text. It is nil unless queries or a stream's Python function get the input's values.
 	FindPassThroughColumns func(_ context.Context, _ *TableSchema, hasEmpty bool) ([]string, error)
+	// GuessesDoubtfulColumns gives CSV columns their textreader.Column.GuessedReading, for an output that has such values.
+	GuessesDoubtfulColumns bool
 	// FindDoubtfulUses says what the job does with each doubtful column, by name. The schema has these columns as
 	// VARCHAR. If it is nil, the job only copies them.
 	FindDoubtfulUses func(context.Context, *TableSchema, map[string]sqlsplit.Doubt) (map[string]sqlsplit.Use, error)
@@ -140,6 +142,7 @@ func New(ctx context.Context, r Request, l *connector.Listing) (*Input, error) {
 	case l.LakeSchema == nil: // no option changes these columns
 		in.plan.Csv = l.CSVDialect
 		in.columns = in.plan.Columns
+		return in, in.resolveValueListDoubts(ctx)
 	}
 	return in, nil
 }

@@ -34,6 +34,8 @@ type tableBuilder struct {
 	in         processor.Input
 	scanBuffer []byte
 
+	resolveDoubts DoubtResolver
+
 	headers       headerDetector
 	hasJSONOutput bool
 	// treatsAllAsLines means that the format is guessed, and that an invocation has printed plain text. All invocations
@@ -46,13 +48,18 @@ type tableBuilder struct {
 	parsedRecordCount int64          // the number of records parsed so far
 }
 
+// DoubtResolver fails if a chain of queries computes with one of the given columns whose text has two readings. It may
+// change the type of such a column instead.
+type DoubtResolver func(_ context.Context, queries []string, _ []textreader.Column) error
+
 // NewMergeStep returns the step that converts framed outputs to one table. The step reads the outputs several times: to
 // find their format and headers, to find their columns and types, and to convert their rows. The types are thus based
 // on all values, so every value fits its column.
-func NewMergeStep(step *workpb.Printed) processor.Step {
+func NewMergeStep(step *workpb.Printed, resolveDoubts DoubtResolver) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		t := &tableBuilder{
 			step:             step,
+			resolveDoubts:    resolveDoubts,
 			attempt:          a,
 			in:               in,
 			scanBuffer:       make([]byte, formatSampleBytes),
@@ -270,7 +277,12 @@ func (t *tableBuilder) writeCSV(ctx context.Context, out io.Writer) error {
 
 // writeArrowRecords writes the rows as Arrow records, using the JSON reader to convert them.
 func (t *tableBuilder) writeArrowRecords(ctx context.Context, out processor.Output) error {
-	a, columns := t.attempt, t.typedColumns()
+	a := t.attempt
+	columns, err := t.typedColumns(ctx)
+	if err != nil {
+		return err
+	}
+
 	from, to := io.Pipe()
 	written := make(chan struct{})
 	go func() { defer close(written); to.CloseWithError(t.writeTextRows(ctx, to, appendJSONRow)) }()
@@ -294,23 +306,32 @@ func (t *tableBuilder) writeArrowRecords(ctx context.Context, out processor.Outp
 
 // typedColumns returns the columns of the records. A table needs at least one column, so if there are none, it
 // returns the column `line`.
-func (t *tableBuilder) typedColumns() (columns []*workpb.Column) {
+func (t *tableBuilder) typedColumns(ctx context.Context) (columns []*workpb.Column, _ error) {
+	var all []textreader.Column
 	for _, c := range t.columns {
-		typ := c.typeInference.Column().Type
-		if t.step.GetAllText() {
-			typ = "VARCHAR"
+		detected := textreader.Column{Type: "VARCHAR"}
+		if !t.step.GetAllText() {
+			detected = c.typeInference.Column()
 		}
+		detected.Name = c.uniqueName
 		if c.isTag || len(t.step.GetColumns()) == 0 {
-			columns = append(columns, &workpb.Column{Name: c.uniqueName, Type: typ})
+			all = append(all, detected)
 		}
 	}
-
 	for _, c := range t.step.GetColumns() {
-		columns = append(columns, &workpb.Column{Name: t.findOrAddColumn(columnKey{name: c.GetName()}).uniqueName, Type: c.GetType()})
+		all = append(all, textreader.Column{Name: t.findOrAddColumn(columnKey{name: c.GetName()}).uniqueName, Type: c.GetType()})
+	}
+	if len(all) == 0 {
+		return format.LineColumns()[:1], nil
 	}
 
-	if len(columns) == 0 {
-		return format.LineColumns()[:1]
+	if len(t.step.GetQueries()) > 0 && slices.ContainsFunc(all, func(c textreader.Column) bool { return c.Doubt.Exists() }) {
+		if err := t.resolveDoubts(ctx, t.step.GetQueries(), all); err != nil {
+			return nil, err
+		}
 	}
-	return columns
+	for _, c := range all {
+		columns = append(columns, &workpb.Column{Name: c.Name, Type: c.Type})
+	}
+	return columns, nil
 }

@@ -34,6 +34,8 @@ type DoubtfulColumn struct {
 type DoubtTrace struct {
 	// Query is the query to run. It differs from the original if it has to sum a DoubtfulVersion.
 	Query string
+	// Summed lists the columns because of which Query differs. It is meaningful only if Query is valid.
+	Summed []int
 	// Computed lists the columns on whose reading the result depends.
 	Computed []int
 	// Suspected lists the columns that count as Computed if the query is valid. It is set if the query can't be
@@ -81,6 +83,7 @@ func (t *doubtTracer) trace(ctx context.Context, trace *DoubtTrace) error {
 				return err
 			}
 			trace.Query = rewritten
+			trace.Summed = t.findColumnsAtFault(ctx, root)
 			root = withNumericArguments(root, sums)
 			results, bindErr = t.bind(ctx, root, nil)
 		}

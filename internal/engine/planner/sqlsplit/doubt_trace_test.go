@@ -193,7 +193,10 @@ func TestTraceDoubts_UnknownInputColumns(t *testing.T) {
 
 func TestTraceDoubts_SumsVersionsAsNumbers(t *testing.T) {
 	w := openTestDB(t)
-	trace, _ := traceTestDoubts(t, w, "SELECT v, sum(v), sum(id) FROM input GROUP BY v", true)
+	trace, names := traceTestDoubts(t, w, "SELECT v, sum(v), sum(id) FROM input GROUP BY v", true)
+	if got := names(trace.Summed); got != "v" {
+		t.Errorf("the query sums %q, want v", got)
+	}
 	query := "WITH input(id, v) AS (VALUES (1, '3.10'), (2, '3.1'), (4, '3.10')) " +
 		`SELECT v, "sum(v)"::VARCHAR, "sum(id)"::VARCHAR FROM (` + trace.Query + ") ORDER BY v"
 	rows, err := w.db.Rows(t.Context(), query)

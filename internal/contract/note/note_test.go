@@ -59,9 +59,10 @@ func TestRemedies_DestructiveOnesWarnAndAreNotFirst(t *testing.T) {
 }
 
 func TestRender_DoesNotExpandVariablesInValues(t *testing.T) {
-	n := ForTable(GuessedType.New("type", "DOUBLE", "column", "$1's", "has", "$type", "other", "TEXT"), "t")
-	const want = `guessed DOUBLE for the column $1's, which has $type (--table-option 't.types=$1'\''s TEXT' changes that) (the table t)`
-	if change := n.Remedies[0].Changes[0]; n.Text != want || change.Table != "t" || change.Value != "$1's TEXT" {
+	n := ForTable(DoubtfulValues.New("column", "$1's", "has", "$cast", "cast", "x"), "t")
+	const want = "the job computes with the column $1's, which has $cast\n  convert it in the query, as in x\n" +
+		`  or add --table-option 't.types=$1'\''s VARCHAR' to treat it as text (the table t)`
+	if change := n.Remedies[0].Changes[0]; n.Text != want || change.Table != "t" || change.Value != "$1's VARCHAR" {
 		t.Error(n)
 	}
 }

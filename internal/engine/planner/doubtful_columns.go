@@ -119,6 +119,19 @@ func (b *stageBuilder) traceQueryDoubts(ctx context.Context, query string) (_ st
 		}
 		return picked
 	}
+	// Totals that earlier runs have saved fit only a query that still reads the column as a number.
+	if trace.Query != query && b.incremental != nil && len(trace.Computed) == 0 {
+		err := b.recordValueUses(copies, func(c doubtfulCopy) sqlsplit.Use {
+			saved := format.FindColumn(b.incremental.savedSchema.GetColumns(), c.origin.name)
+			if c.origin.table == "" && c.doubt == sqlsplit.DoubtfulVersion && sqltype.IsNumber(saved.GetType()) {
+				return sqlsplit.OnlySummed
+			}
+			return sqlsplit.UsedAsText
+		})
+		if err != nil {
+			return "", nil, err
+		}
+	}
 	for name, indexes := range trace.CopiesByResult {
 		for _, c := range pick(indexes) {
 			c.name = name

@@ -78,10 +78,8 @@ func (n Notation) normalize(to, text []byte) (normalized []byte, ok bool) {
 	case ok:
 	case n == PointNotation:
 		return text, true
-	case bytes.ContainsAny(text, "eE") && !bytes.Contains(text, []byte(".")): // as in 1,5E+10
-		return bytes.Replace(text, []byte(","), []byte("."), 1), true
-	default:
-		return text, !bytes.ContainsAny(text, ".,")
+	default: // a number such as 1,5E+10 can have no thousands separators
+		return bytes.Replace(text, []byte(","), []byte("."), 1), !bytes.Contains(text, []byte("."))
 	}
 
 	to = append(to, text[:len(text)-len(unsigned)+len(number.leadingDigits)]...)

@@ -69,6 +69,8 @@ type Column struct {
 	// one first. If the doubt exists, Type keeps the text.
 	Readings []Reading
 	Doubt    Doubt
+	// HasOnlyMarkers is set by detection if all sampled values are markers such as N/A, so that numbers may still follow.
+	HasOnlyMarkers bool
 }
 
 // DecoderOptions configure a Decoder.

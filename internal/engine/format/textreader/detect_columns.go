@@ -214,12 +214,13 @@ func (det *CSVDetection) Columns() []Column {
 		g := &det.typeGuesses[i]
 		c := &columns[i]
 		*c = Column{Name: name, SourceKey: name, IsTypeInferred: true, IsEmptyInSample: !g.hasUnambiguousValue && g.markers == nil}
+		c.HasOnlyMarkers = !g.hasUnambiguousValue && g.markers != nil
 		switch types := g.remainingTypes(); {
 		case types&-types >= firstTimeFormatBit:
 			g.readDates(dateFormats, c)
 		case types&-types >= typeTime, types == typeBoolean && g.markers == nil:
 			c.Readings, c.Doubt = g.readings()
-		case c.IsEmptyInSample && det.DecimalMark|det.ThousandsSeparator == 0:
+		case c.IsEmptyInSample:
 			c.Readings = []Reading{{Type: "VARCHAR", Notation: notation.notationOfPlainValues(g)}}
 		case types != typeBoolean:
 			notation.readNumbers(g, c)

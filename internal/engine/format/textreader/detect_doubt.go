@@ -164,8 +164,10 @@ func (c *Column) KeepTextFor(value string) {
 		r.Type = TimestampTZ
 	case isTime:
 		c.Doubt = Doubt{}
-	case c.SampledVersionNumbers != "" && 0 < places && places <= 2:
+	case c.SampledVersionNumbers != "" && places > 0:
 		c.Doubt = Doubt{Kind: VersionDoubt, Evidence: "values such as " + value + ", which may be versions"}
+	case number.hasUnsignedIntExponent && !number.hasNonstandardExponent():
+		c.Doubt.Kind = VersionDoubt
 	case HasNumberSeparators(text) && (!isNumber || c.Notation == UnknownNotation):
 		c.Doubt.Kind = SeparatorDoubt
 	case !isNumber, number.looksLikeIdentifier(JSON): // a word, or a code such as 007

@@ -388,6 +388,8 @@ func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
 	case b.kind == kindFloat && b.column.IsTypeInferred && ok && n.isInteger && types&typeDouble == 0:
 		return widestDecimalType
 	case b.kind != kindInteger: // the remaining cases widen only integer columns
+	case n.hasUnsignedIntExponent && b.column.IsTypeInferred && b.options.Format != JSON: // 1e5 may be a code
+		return "VARCHAR"
 	case types&typeBigint != 0 && b.sqlType != "UBIGINT":
 		return "BIGINT"
 	case types&typeHugeint != 0:

@@ -111,9 +111,16 @@ func inferTableNotation(d *Dialect, columns []columnGuess) tableNotation {
 // usesPoints reports whether the table has decimal points, and nothing contradicts that.
 func (t tableNotation) usesPoints() bool { return t.hasPoints && !t.hasCommas }
 
-// notationOfPlainValues returns the notation for later values of a column whose sample has only plain numbers.
+// notationOfPlainValues returns the notation for a column whose own values don't call for one. If the job specifies
+// only the decimal mark, the other character separates thousands.
 func (t tableNotation) notationOfPlainValues(g *columnGuess) Notation {
 	switch {
+	case t.ThousandsSeparator != 0:
+	case t.DecimalMark == ',':
+		return CommaNotation
+	case t.DecimalMark == '.':
+		return PointNotation
+	case t.DecimalMark != 0:
 	case t.usesCommas && !g.fitsOnlyPoint():
 		return CommaNotation
 	case t.usesPoints() && t.hasPointGroups:
@@ -160,15 +167,10 @@ func (t tableNotation) readNumbers(g *columnGuess, c *Column) {
 	var notation Notation
 	var doubt DoubtKind
 	switch {
-	case t.ThousandsSeparator != 0, t.DecimalMark != 0 && isPlain: // the job's options say it all
-	case g.comma.fits() && g.comma.isCode():
+	case g.comma.fits() && g.comma.isCode() && !isPlain:
 		return
-	case t.DecimalMark == ',':
-		notation = CommaNotation
-	case t.DecimalMark == '.':
-		notation = PointNotation
-	case t.DecimalMark != 0:
-		return
+	case t.DecimalMark|t.ThousandsSeparator != 0:
+		notation = t.notationOfPlainValues(g)
 	case isPlain || g.point.fits() || g.comma.fits():
 		notation, doubt = t.chooseNotation(g)
 	case g.hasUnambiguousValue && !g.hasNonNumber && g.comma.example != "" && g.point.example != "":
@@ -186,9 +188,11 @@ func (t tableNotation) readNumbers(g *columnGuess, c *Column) {
 		example := cmp.Or(g.comma.example, g.point.example)
 		c.Doubt = Doubt{Kind: doubt, Example: example, Evidence: "values such as " + strconv.Quote(example)}
 	}
-	if chosen.versionDetector.mayBeVersions() && !g.point.hasGroups && notation != CommaNotation {
+	// Versions have no commas, and a job that specifies separators expects numbers.
+	isEvidentNumber := g.point.hasGroups || notation == CommaNotation || t.DecimalMark != 0
+	if chosen.versionDetector.mayBeVersions() && !isEvidentNumber {
 		c.SampledVersionNumbers = chosen.versionDetector.String()
-	} else if c.Doubt.Kind == VersionDoubt && notation == CommaNotation { // versions have no commas
+	} else if c.Doubt.Kind == VersionDoubt && isEvidentNumber {
 		c.Doubt = Doubt{}
 	}
 

@@ -193,7 +193,7 @@ func (c *Column) MergeSampledVersions(earlier string) {
 const maxPlausibleMinorVersion = 39
 
 // versionRivals returns the texts that would look like versions beside the given numbers, each with one such number.
-// 3.10 and 3.1 are always rivals, because a DOUBLE makes them equal. 3.10 and 3.9 are rivals unless one of the numbers
+// 3.10 and 3.100 are always rivals of 3.1, because a DOUBLE makes them equal. 3.10 and 3.9 are rivals unless a number
 // has an implausible minor version.
 func versionRivals(numbers []string) map[string]string {
 	hasHighMinor := slices.ContainsFunc(numbers, func(text string) bool {
@@ -205,6 +205,12 @@ func versionRivals(numbers []string) map[string]string {
 	rivals := map[string]string{}
 	for _, text := range numbers {
 		major, minor, _ := strings.Cut(text, ".")
+		switch minor {
+		case "1":
+			rivals[major+".100"] = text
+		case "100":
+			rivals[major+".1"] = text
+		}
 		for tens := 10; tens <= maxPlausibleMinorVersion; tens += 10 {
 			round := strconv.Itoa(tens)
 			if minor == round[:1] || len(minor) == 1 && !hasHighMinor {

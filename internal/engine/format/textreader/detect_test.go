@@ -77,16 +77,16 @@ func checkDetections(t *testing.T, given UserCSVOptions, cases [][2]string) {
 func TestDetectCSV_FindsDelimiterQuoteAndEscape(t *testing.T) {
 	many := strings.Repeat("1,x\n", detectionWindowBytes/2)
 	checkDetections(t, UserCSVOptions{}, [][2]string{
-		{"a;b\n1,5;2,5\n", "delimiter ;; a, b, 1 good"},
+		{"a;b\n1,5;2,5\n", "delimiter ;; a DOUBLE, b DOUBLE, 1 good"},
 		{"a\tb\n1\tx, y\n2\t\"q\"", "delimiter \t; a BIGINT, b, 2 good"},
 		{"Smith, John\t3\nDoe, Jane\t4\n", "delimiter \t; column0, column1 BIGINT, 2 good"},
-		{"2026-01-01;1,5\n2026-01-02;2,5\n", "delimiter ;; column0 DATE, column1, 2 good"},
-		{"Name;Preis, EUR\nx;1,5\ny;2,5\n", "delimiter ;; Name, Preis, EUR, 2 good"},
+		{"2026-01-01;1,5\n2026-01-02;2,5\n", "delimiter ;; column0 DATE, column1 DOUBLE, 2 good"},
+		{"Name;Preis, EUR\nx;1,5\ny;2,5\n", "delimiter ;; Name, Preis, EUR DOUBLE, 2 good"},
 		{"1,a;b\n2,c;d\n", "column0 BIGINT, column1, 2 good"},
 		{"sep=;\r\na;b\r\n1;2\r\n", "delimiter ;; skip 1; a BIGINT, b BIGINT, 1 good"},
 		{"id,t\r1,\"a\nb\nc\"\r2,\"d\ne\nf\"\r", "returns; id BIGINT, t, 2 good"},
 		{"a|b\n1|2\n", "delimiter |; a BIGINT, b BIGINT, 1 good"},
-		{"\"a,b\";\"c\"\n\"1,2\";\"x\"\n", "delimiter ;; a,b, c, 1 good"},
+		{"\"a,b\";\"c\"\n\"1,2\";\"x\"\n", "delimiter ;; a,b DOUBLE, c, 1 good"},
 		{"a,b\n'x,y',1\n'z',2\n", `quote '\''; a, b BIGINT, 2 good`},
 		{"a,b\n1,'t is\n2,the dogs'\n", "a BIGINT, b, 2 good"},
 		{"a,b\n1,'x'\n2,\"y\"\n", "a BIGINT, b, 2 good"},
@@ -174,7 +174,7 @@ func TestDetectCSV_InfersColumnTypes(t *testing.T) {
 		"12e3|45e1": "", "1.5|12e3": "", "0e5": "", "1e5|2E10": "", "0.5|1e5": "DOUBLE", "1.5e-3|1e-05|1e+16|12.5e3": "DOUBLE",
 		"Nan|Inf": "", "1_000": "", "0.5|1e-400": "", "0.30000000000000004|0.10000000000000001|1.000000000000000056e-01": "DOUBLE",
 		"0.5|0.12345678901234567890": "", "99999999999999.99": "", "0.50000000000000000000|0.1000000000000000055511151231257827": "DOUBLE",
-		"01/02/2026": "DATE %d/%m/%Y", "01/02/2026|01/13/2026": "DATE %m/%d/%Y", "13/01/2026|01/13/2026": "",
+		"01/02/2026": "", "01.02.2026": "DATE %d.%m.%Y", "01/02/2026|01/13/2026": "DATE %m/%d/%Y", "13/01/2026|01/13/2026": "",
 		"01/31/2026 10:00:00 PM": "TIMESTAMP %m/%d/%Y %I:%M:%S %p", "13/01/2022 15:51:00|2022-01-21 13:47:00": "",
 	} {
 		text := "k,v\nx," + strings.ReplaceAll(values, "|", "\nx,")

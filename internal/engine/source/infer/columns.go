@@ -376,7 +376,7 @@ func (in *Input) setDetectedColumns(columns []textreader.Column) {
 		c := &workpb.Column{
 			Name:    detected.Name,
 			Guessed: true,
-			Empty:   detected.IsEmptyInSample,
+			Empty:   detected.IsEmptyInSample || detected.HasOnlyMarkers && !in.IsStream && in.LastRunSchema == nil,
 			Whole:   detected.Source == textreader.SourceRecord,
 		}
 		if detected.Source == textreader.SourceField && detected.SourceKey != detected.Name {

@@ -100,10 +100,13 @@ func (in *Input) mergeLastRunType(c, earlier *workpb.Column) {
 		c.Versions = earlier.GetVersions()
 		c.Empty = false
 		detected.IsEmptyInSample = false
-	case earlier.GetType() == "VARCHAR":
+	case earlier.GetType() == "VARCHAR", earlier.GetType() == "JSON":
 		in.keepEarlierType(c, earlier)
+		c.Type = textreader.UnifyTypes(earlier.GetType(), detected.Type)
 	default:
-		in.followEarlierReading(c, earlier)
+		if in.plan.GetFormat() == pb.Format_FORMAT_CSV {
+			in.followEarlierReading(c, earlier)
+		}
 		c.Type = textreader.UnifyTypes(earlier.GetType(), c.GetType())
 	}
 }
@@ -113,10 +116,18 @@ func (in *Input) mergeLastRunType(c, earlier *workpb.Column) {
 func (in *Input) keepEarlierType(c, earlier *workpb.Column) {
 	if detected := in.detectedColumns[c]; detected != nil && earlier.GetDoubtful() && !detected.Doubt.Exists() {
 		detected.Doubt = textreader.Doubt{Kind: textreader.TypeDoubt, Evidence: "kept its text in earlier runs"}
+		// The earlier runs may have summed versions, which needs no more than a cast of plain numbers.
+		isPlain := detected.Notation != textreader.CommaNotation && detected.Notation != textreader.PointNotation
+		if detected.IsEmptyInSample || sqltype.IsNumber(detected.Type) && isPlain {
+			detected.Doubt.Kind = textreader.VersionDoubt
+			detected.Readings = []textreader.Reading{{Type: "DOUBLE"}}
+		}
 	}
 	c.Type = earlier.GetType()
 	c.TimeFormat = earlier.TimeFormat
-	c.Notation = earlier.GetNotation()
+	if in.Source.GetCsv().GetDecimal() == "" || earlier.GetNotation() != workpb.Notation_NOTATION_UNKNOWN {
+		c.Notation = earlier.GetNotation()
+	}
 	c.CenturyGuessed = earlier.GetCenturyGuessed() && !in.isSpecifiedFormat(c.GetTimeFormat())
 	c.Doubtful = earlier.GetDoubtful()
 }

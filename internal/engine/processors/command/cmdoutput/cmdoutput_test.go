@@ -62,7 +62,7 @@ func runStep(t *testing.T, step *workpb.Printed, in processor.Input) string {
 		ReportRead: func(int64, int64) {}, TempDir: func() (string, error) { return t.TempDir(), nil },
 		SkipBadRecord: func(bad *processor.BadRecord) error { faults += "!" + bad.Reason; return nil },
 	}
-	if err := NewMergeStep(step).Run(t.Context(), a, in, &out); err != nil {
+	if err := NewMergeStep(step, nil).Run(t.Context(), a, in, &out); err != nil {
 		faults += "!" + err.Error()
 	}
 	return out.String() + faults

@@ -1603,9 +1603,9 @@ type Csv struct {
 	NewLine *string `protobuf:"bytes,10,opt,name=new_line,json=newLine,proto3,oneof" json:"new_line,omitempty"`
 	// Values to read as NULL, such as NA. An empty field is always NULL.
 	Nulls []string `protobuf:"bytes,11,rep,name=nulls,proto3" json:"nulls,omitempty"`
-	// The decimal separator (one byte). Default: `.`.
+	// The decimal separator (one byte). Default: detected for each column.
 	Decimal *string `protobuf:"bytes,12,opt,name=decimal,proto3,oneof" json:"decimal,omitempty"`
-	// The thousands separator (one byte). Default: none.
+	// The thousands separator (one byte). Default: detected for each column.
 	Thousands *string `protobuf:"bytes,13,opt,name=thousands,proto3,oneof" json:"thousands,omitempty"`
 	// Accept records with too few fields, and fill the missing trailing columns with NULL.
 	NullPadding *bool `protobuf:"varint,14,opt,name=null_padding,json=nullPadding,proto3,oneof" json:"null_padding,omitempty"`

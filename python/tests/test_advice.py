@@ -37,10 +37,17 @@ def test_count_does_not_use_the_store(tmp_path):
     assert not (tmp_path / "store").exists()
 
 
-def test_remedy_is_shown_as_keyword_argument(tmp_path, capfd):
+def test_remedy_is_shown_as_keyword_argument(tmp_path):
     path = tmp_path / "a.csv"
-    path.write_text("day,n\n01/02/2026,1\n")
-    assert [record["day"].month for record in mill.read(path)] == [2]
-    assert "(csv_date_format='%m/%d/%Y' changes it)" in capfd.readouterr().err
-    assert [record["day"].month for record in mill.read(path, csv_date_format="%m/%d/%Y")] == [1]
-    assert "guessed" not in capfd.readouterr().err
+    path.write_text("day,n\n01/02/2026,1\n01/03/2026,N/A\n01/04/2026,-\n")
+    assert [record["day"] for record in mill.read(path)] == ["01/02/2026", "01/03/2026", "01/04/2026"]
+
+    query = "SELECT max(month(day)) AS month FROM input"
+    with pytest.raises(mill.MillraceError, match="add csv_date_format='%m/%d/%Y'"):
+        list(mill.read(path).sql(query))
+    assert list(mill.read(path, csv_date_format="%m/%d/%Y").sql(query)) == [{"month": 1}]
+
+    query = "SELECT max(n) AS n FROM input"
+    with pytest.raises(mill.MillraceError, match=r"add csv_null=\['N/A', '-'\]"):
+        list(mill.read(path).sql(query))
+    assert list(mill.read(path, csv_null=["N/A", "-"]).sql(query)) == [{"n": 1}]

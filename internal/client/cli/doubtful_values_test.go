@@ -52,6 +52,8 @@ func TestDoubtfulValues_AfterSampleNeverChangeSilently(t *testing.T) {
 		"century.csv": csvWithValuesAfterSample("24.12.99", "24.12.68"),
 		"dates.csv":   csvWithValuesAfterSample("01/02/2026", "03/04/2026"),
 		"markers.csv": csvWithValuesAfterSample("N/A", "9", "10"),
+		"offset.csv":  csvWithValuesAfterSample("2026-01-05 10:00:00", "2026-01-06T10:00:00+02:00"),
+		"empty.csv":   csvWithValuesAfterSample("", "9", "10", "n/a"),
 		"points.csv":  withLinesAfterSample("note;v\n", linePadding+";0\n", "end;2.000"),
 	})
 	run := func(args string) commandResult { return w.run("", w.splitArgs("run "+args)...) }
@@ -60,6 +62,8 @@ func TestDoubtfulValues_AfterSampleNeverChangeSilently(t *testing.T) {
 	w.want(run("'SELECT min(v) FROM input' century.csv"), 1, "", "--csv-date-format %d.%m.%y")
 	w.want(run("'SELECT min(v) FROM input' dates.csv"), 1, "", "--csv-date-format %m/%d/%Y")
 	w.want(run("'SELECT min(v) FROM input' markers.csv"), 1, "", "--csv-null N/A")
+	w.want(run("'SELECT min(v) FROM input' empty.csv"), 1, "", "--csv-null n/a")
+	w.want(run("'SELECT min(v) FROM input' offset.csv"), 1, "", "--types 'v TIMESTAMP WITH TIME ZONE'")
 	w.want(run("'SELECT sum(v) s FROM input' points.csv"), 1, "", "--csv-decimal ','")
 	w.want(run("'SELECT sum(v) s FROM input' points.csv --csv-decimal ,"), 0, "s\n2000\n")
 }

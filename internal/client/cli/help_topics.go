@@ -69,9 +69,9 @@ const csvHelp = `Millrace detects the CSV dialect automatically, and millrace de
 result. If the detection is wrong, override it with these flags. CSV without a
 header has the columns column0, column1 and so on.
 
-  # Read a file from a German spreadsheet
-  millrace run 'FROM input' sales.csv --csv-delimiter ';' --csv-decimal , \
-    --csv-date-format %d.%m.%Y`
+  # Say that 01/02/2026 is in January, and that N/A is a missing value
+  millrace run 'SELECT max(day), sum(price) FROM input' sales.csv \
+    --csv-date-format %m/%d/%Y --csv-null N/A`
 
 const stepsHelp = `In --command, quotes work as in a shell, but pipes and variables need --shell.
 {} stands for the file's path, for a line with --each-line, or for a value after

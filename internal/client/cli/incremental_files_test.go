@@ -99,7 +99,8 @@ func TestIncremental_FileNotesHaveWorkingRemedies(t *testing.T) {
 		{note.DirMoved, named + "in", replaced + "; mkdir other", named + "in other", []string{"1", "2"}},
 		{note.OutputNameTaken, named + "in", "echo 2 >in/a.txt; rm in/a.csv", named + "in", []string{"1"}},
 		{note.TypeChanged, rows, "echo 2.5, >>in/a.csv", rows, []string{"1 2.5", "1.0 2.5"}},
-		{note.DateOrderChanged, "'SELECT month(d) n FROM input' in", "echo 2,03/14/2026 >>in/a.csv", "'SELECT month(d) n FROM input' in", []string{"3 4", "3 3"}},
+		{note.DateOrderChanged, "'SELECT month(d) n FROM input' in --csv-date-format %d/%m/%Y",
+			"echo 2,03/14/2026 >>in/a.csv", "'SELECT month(d) n FROM input' in", []string{"3 4", "3 3"}},
 	} {
 		for i := range max(len(c.remedies), 1) {
 			t.Run(c.kind.Name, func(t *testing.T) {

@@ -238,7 +238,8 @@ func (w *workspace) rerunWithRemedy(args []string, n *pb.Note, remedy int, want 
 		if r.GetNeedsValue() {
 			flag = name + want.flagValue
 		}
-		args = slices.DeleteFunc(slices.Clone(args), func(arg string) bool { return strings.HasPrefix(arg, name) })
+		isReplaced := func(arg string) bool { return strings.HasPrefix(arg, name) && !slices.Contains(r.GetFlags(), arg) }
+		args = slices.DeleteFunc(slices.Clone(args), isReplaced)
 		at := len(args)
 		isOfStep := func(c *pb.JobChange) bool { return strings.HasPrefix(c.GetField(), "stages[]") }
 		if query := slices.Index(args, "--sql"); query >= 0 && slices.ContainsFunc(r.GetChanges(), isOfStep) {
@@ -286,8 +287,9 @@ func TestNotes_AppearAndTheirRemediesWork(t *testing.T) {
 
 func TestNotes_OfOneKindShareOneLine(t *testing.T) {
 	skipWithoutSQL(t)
-	w := newWorkspace(t, fileContents{"a.csv": "a,b\n1.9,1.9\n1.10,1.10\n"})
-	for _, line := range []string{"run 'FROM input' a.csv", "run -q 'FROM input' a.csv", `run -q "SELECT 'nan'::DOUBLE a, a AS b" -o a.json`} {
+	w := newWorkspace(t, nil)
+	const query = `"SELECT 'nan'::DOUBLE a, a AS b"`
+	for _, line := range []string{"run " + query + " -o a.json", "run -q " + query + " -o b.json"} {
 		if got := w.runLine(line); strings.Count(got.stderr, "the column") != 1 || !strings.Contains(got.stderr, "; likewise for b\n") {
 			t.Errorf("%s: %s", line, got.stderr)
 		}

@@ -31,15 +31,12 @@ func TestWidening_LateValueRestartsJob(t *testing.T) {
 	skipWithoutSQL(t)
 	const extremes = "SELECT min(v) AS lo, max(v) AS hi FROM input"
 	for name, c := range map[string]struct{ text, query, want, wider string }{
-		"leading zero":     {csvWithValuesAfterSample("94107", "01220"), extremes, "01220,94107", "VARCHAR"},
-		"fraction":         {csvWithValuesAfterSample("2", "2.5"), extremes, "2.0,2.5", "DOUBLE"},
-		"all values":       {csvWithValuesAfterSample("2", "2.5", "10000000000000000001"), "SELECT max(v) - 1e19::HUGEINT AS lo, min(v) AS hi FROM input", "1.000000000000000000,2.000000000000000000", "DECIMAL(38,18)"},
-		"time of day":      {csvWithValuesAfterSample("2026-01-05", "2026-01-06 10:00:00"), extremes, "2026-01-05 00:00:00,2026-01-06 10:00:00", "TIMESTAMP"},
-		"offset":           {csvWithValuesAfterSample("2026-01-05 10:00:00", "2026-01-06T10:00:00+02:00"), extremes, "2026-01-05 10:00:00,2026-01-06T10:00:00+02:00", "VARCHAR"},
-		"version":          {csvWithValuesAfterSample("1.1", "1.10"), extremes, "1.1,1.10", "VARCHAR"},
-		"empty before":     {csvWithValuesAfterSample("", "9", "10"), extremes, "9,10", "BIGINT"},
-		"empty, then text": {csvWithValuesAfterSample("", "9", "10", "n/a"), extremes, "10,n/a", "VARCHAR"},
-		"passed on":        {csvWithValuesAfterSample("2", "n/a"), "SELECT note AS lo, v AS hi FROM input WHERE note = 'end' ORDER BY note", "end,n/a", "VARCHAR"},
+		"leading zero": {csvWithValuesAfterSample("94107", "01220"), extremes, "01220,94107", "VARCHAR"},
+		"fraction":     {csvWithValuesAfterSample("2", "2.5"), extremes, "2.0,2.5", "DOUBLE"},
+		"all values":   {csvWithValuesAfterSample("2", "2.5", "10000000000000000001"), "SELECT max(v) - 1e19::HUGEINT AS lo, min(v) AS hi FROM input", "1.000000000000000000,2.000000000000000000", "DECIMAL(38,18)"},
+		"time of day":  {csvWithValuesAfterSample("2026-01-05", "2026-01-06 10:00:00"), extremes, "2026-01-05 00:00:00,2026-01-06 10:00:00", "TIMESTAMP"},
+		"empty before": {csvWithValuesAfterSample("", "9", "10"), extremes, "9,10", "BIGINT"},
+		"passed on":    {csvWithValuesAfterSample("2", "n/a"), "SELECT note AS lo, v AS hi FROM input WHERE note = 'end' ORDER BY note", "end,n/a", "VARCHAR"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorkspace(t, map[string]string{"a.csv": c.text})

@@ -51,17 +51,16 @@ func TestSchemaInference_DetectsAndExplainsCSVDialects(t *testing.T) {
 		{"no header", "", "sum(b)", []string{"a,1\nb,2\n"}, "The first line of 0.csv was read as a record"},
 		{"one column", "", "sum(b)", []string{"a b\n1 2\n"}, "0.csv was read as one column"},
 		{"header below", "", "sum(b)", []string{"k,v\nl,w\na,b,c\n"}, "The header doesn't fit 0.csv, line 3: it has 3 fields"},
-		{"a word", "", "sum(N)", []string{"s,n\nx,1\n", "s,n\n\"two\nlines\",2\n\nx,n/a\n"}, `The column "n" is text, because "n/a" in 1.csv, line 5, is no number: use --csv-null n/a`},
+		{"a word", "", "sum(N)", []string{"s,n\nx,1\n", "s,n\n\"two\nlines\",2\n\nx,few\n"}, `The column "n" is text, because "few" in 1.csv, line 5, is no number`},
 		{"another word", "", "sum(n)", []string{"n\n1\nmany\n"}, "TRY_CAST(n AS DOUBLE) makes NULL of such values, and so does --csv-null many"},
-		{"NA among dates", "", "year(d)", []string{"d\n01/02/2026\nNA\n13/02/2026\n"}, "use --csv-null NA"},
+		{"NA among dates", "", "year(d)", []string{"d\n01/02/2026\nNA\n13/02/2026\n"}, "add --csv-null NA"},
 		{"one column with commas", "", "sum(p)", []string{"p\n1,5\n2,5\n"}, "needs --csv-decimal ','"},
-		{"mostly NA", "", "sum(n)", []string{"n\nNA\nNA\n1\n"}, "use --csv-null NA"},
-		{"NA among names", "", "min(k) || sum(n)", []string{"k,n\nNA,\"1,234.5\"\nAT,1\nBE,2\n"}, `"n" is text, because "1,234.5" in 0.csv, line 2, is no number: use --csv-thousands ','`},
-		{"NA and commas", "", "sum(n)", []string{"k;n\nx;NA\ny;3,50\n"}, "use --csv-decimal ',' and --csv-null NA"},
-		{"either comma", "", "sum(n)", []string{"k;n\nx;1,234\n"}, "use --csv-decimal ',' or --csv-thousands ','"},
-		{"both separators", "", "sum(COLUMNS(*))", []string{"k;n\n1;1.234.567\n"}, "use --csv-decimal ',' --csv-thousands '.'"},
-		{"spaces", "", "avg(n)", []string{"k;n\nx;1 234\n"}, "use --csv-thousands ' '"},
-		{"versions", "", "sum(n)", []string{"n\n1.1\n1.10\n"}, "because it has both 1.1 and 1.10. To calculate with it, use --types 'n DOUBLE'"},
+		{"mostly NA", "", "sum(n)", []string{"n\nNA\nNA\n1\n"}, "add --csv-null NA"},
+		{"NA among names", "", "min(k) || sum(n)", []string{"k,n\nNA,1_234.5\nAT,1\nBE,2\n"}, `"n" is text, because "1_234.5" in 0.csv, line 2, is no number: use --csv-thousands '_'`},
+		{"NA and commas", "", "sum(n)", []string{"k;n\nx;NA\ny;3,50\n"}, "add --csv-null NA"},
+		{"either comma", "", "sum(n)", []string{"k;n\nx;1,234\n"}, "if the file has decimal commas, add --csv-decimal ','"},
+		{"both notations", "", "sum(n)", []string{"k;n\nx;2.5\ny;9,75\n"}, "CAST(replace(n, ',', '.') AS DOUBLE)"},
+		{"versions", "", "max(n)", []string{"n\n1.1\n1.10\n"}, "add --types 'n DOUBLE'"},
 		{"no time", "", "year(d)", []string{"d\n2026-01-02\nnever\n2026-01-03"}, `because "never" in 0.csv, line 3, is no time`},
 		{"leading zeros", "", "sum(zip)", []string{"zip\n01220\n"}, "To calculate with it, use --types 'zip DOUBLE'"},
 	} {
@@ -83,8 +82,8 @@ func TestSchemaInference_DetectsAndExplainsCSVDialects(t *testing.T) {
 
 func TestSchemaInference_ExplainsJSONTextColumn(t *testing.T) {
 	t.Chdir(testenv.NewWorkingDir(t))
-	writeFile(t, "a.json", "{\"n\":1}\n\n{\"n\":\"?\"}\n{\"n\":3}")
-	if got := planJobAsText(t, "source: {files: [a.json]}\nstages: [{sql: SELECT sum(n) FROM input}]\n"); !strings.Contains(got, `because "?" in a.json, line 3, is no number`) {
+	writeFile(t, "a.json", "{\"n\":1}\n\n{\"n\":\"x\"}\n{\"n\":3}")
+	if got := planJobAsText(t, "source: {files: [a.json]}\nstages: [{sql: SELECT sum(n) FROM input}]\n"); !strings.Contains(got, `because "x" in a.json, line 3, is no number`) {
 		t.Error(got)
 	}
 }

@@ -149,10 +149,3 @@ func TestInput_BadRecordErrorSuggestsDelimiter(t *testing.T) {
 	u.writeFile("c.csv", "Graz#Hauptplatz, 1#8010\nLinz#Hauptplatz, 2#4020\nWien#Rathaus#1010\nWels#Stadtplatz, 3#4600\n")
 	u.expectFailure("as in --csv-delimiter '#'", "run", "FROM input", "c.csv")
 }
-
-func TestInput_WarnsOfVersionsParsedAsNumbers(t *testing.T) {
-	u := newTestUser(t)
-	if log := u.expectRunOutput("1\n3.1\n3.11\n", "FROM input", ":::", "3.10", "3.11"); !strings.Contains(log, "has both 3.10 and 3.11") {
-		t.Errorf("the note is missing:\n%s", log)
-	}
-}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // joinGenerated calls the function text for n consecutive numbers, and joins the results with the separator.
@@ -74,7 +75,9 @@ func TestInferSchema_MatchesDuckDBForJSON(t *testing.T) {
 			t.Fatalf("%.80q: %v", text, err)
 		}
 		ours, err := textreader.DetectJSON(textreader.IsMultilineJSON([]byte(text)), []byte(text))
-		if got, want := duckdb.ColumnDefinitionsSQL(toProtoColumns(ours)), duckdb.ColumnDefinitionsSQL(theirs); got != want || err != nil {
+		in := &Input{plan: &workpb.Plan{}}
+		in.setDetectedColumns(ours)
+		if got, want := duckdb.ColumnDefinitionsSQL(in.plan.Columns), duckdb.ColumnDefinitionsSQL(theirs); got != want || err != nil {
 			t.Errorf("%.80q:\n got %.200s\nwant %.200s\n%v", text, got, want, err)
 		}
 	}

@@ -34,7 +34,8 @@ var noteCaseFiles = map[string]string{
 	"set.py":      "def f(r): return {'v': {1}}\n",
 	"version.csv": "v\n1.9\n1.10\n", "packed.lz4": "\x04\x22\x4d\x18", "meta.csv": "place;Graz\nland;AT\n\nday;low\n1;7\n",
 	"table.py": "import millrace\nif millrace.table('t'):\n async def f(x): pass\n",
-	"code.csv": "v\n900\n12e3\n", "many.csv": "a,b,c,d\n1.9,1.9,1.9,1.9\n1.10,1.10,1.10,1.10\n",
+	"code.csv": "v\n900\n12e3\n", "points.csv": "id;v\n1;1.500\n2;3\n",
+	"markers.csv": "id,v\n1,9\n2,N/A\n3,#DIV/0!\n4,10\n", "markers.json": `{"v":9} {"v":"n/a"}`,
 	"day.csv": "d,n\n01/02/2026,1\n", "old.csv": "d,n\n7/25/62,1\n", "title.csv": "Report\nk,v\n1,7\n2,8\n3,9\n",
 	"comment.csv": "k,v\n1,7\n# more\n2,8\n3,9\n", "short.csv": "k,v\n1,7\n2,8,9\n3,9\n4,1\n",
 	"hive/k=5/a.csv": "k,v\n1,7\n", "in/a.txt": "a\n", "in/_b.txt": "b\n", "out/old.txt": "old\n",
@@ -79,12 +80,17 @@ var noteCases = []struct {
 	{note.GuessedHeader, "'SELECT count(*) n FROM input' names.csv", remediesThatPrint("n\n2\n")},
 	{note.GuessedHeader, "'SELECT count(*) n FROM input, t' a.csv --table t=names.csv", remediesThatPrint("n\n4\n")},
 	{note.GuessedNoHeader, "'SELECT count(*) n FROM input' year.csv", remediesThatPrint("n\n1\n")},
-	{note.GuessedType, "'FROM input' version.csv", remediesThatPrint("v\n1.9\n1.10\n")},
-	{note.GuessedText, "'SELECT max(v)::INT v FROM input' code.csv", remediesThatPrint("v\n12000\n")},
-	{note.GuessedMoreTypes, "'SELECT d FROM input' many.csv", remediesThatPrint("d\n1.9\n1.10\n")},
+	{note.DoubtfulType, "'SELECT max(v) v FROM input' version.csv", remediesThatPrint("v\n1.9\n", "v\n1.9\n")},
+	{note.DoubtfulType, "'SELECT max(v) v FROM input' code.csv", remediesThatPrint("v\n12000.0\n", "v\n900\n")},
+	{note.DoubtfulSeparator, "'SELECT sum(v) v FROM input' points.csv", remediesThatPrint("v\n1503\n", "v\n4.5\n")},
+	{note.DoubtfulSeparator, "'SELECT sum(t.v) v FROM input, t' day.csv --table t=points.csv", remediesThatPrint("v\n1503\n", "v\n4.5\n")},
+	{note.DoubtfulMarkers, "'SELECT max(v) v FROM input' markers.csv", remediesThatPrint("v\n10\n", "v\nN/A\n")},
+	{note.DoubtfulMarkers, "'SELECT max(t.v) v FROM input, t' day.csv --table t=markers.csv", remediesThatPrint("v\n10\n", "v\nN/A\n")},
+	{note.DoubtfulValues, "'SELECT max(v) v FROM input' markers.json", remediesThatPrint("v\nn/a\n")},
+	{note.DoubtfulCast, "--command cat --sql 'SELECT max(v) FROM input' markers.csv", nil},
 	{note.GuessedTableTypes, "'FROM input' a.csv -o t.delta", nil},
-	{note.GuessedDateOrder, "'SELECT d FROM input' day.csv", remediesThatPrint("d\n2026-01-02\n")},
-	{note.GuessedCentury, "'SELECT d FROM input' old.csv", remediesThatPrint("d\n7/25/62\n", "d\n2062-07-25\n")},
+	{note.DoubtfulDateOrder, "'SELECT month(d) m FROM input' day.csv", remediesThatPrint("m\n2\n", "m\n1\n")},
+	{note.DoubtfulCentury, "'SELECT max(d) d FROM input' old.csv", remediesThatPrint("d\n2062-07-25\n", "d\n7/25/62\n")},
 	{note.DroppedNanoseconds, "'SELECT count(DISTINCT v) n FROM input' late.csv", []remedyCase{{flagValue: "v TIMESTAMP_NS", wantStdout: "n\n2\n"}}},
 	{note.Restarted, "'SELECT min(v) v FROM input' late.csv", remediesThatPrint("v\n01220\n")},
 	{note.SkippedPreamble, "'SELECT count(*) > 0 a FROM input' title.csv --max-bad 9", remediesThatPrint("a\ntrue\n")},
@@ -114,7 +120,6 @@ var noteCases = []struct {
 	{note.UntilStartsOver, "--until now --key k --command cat a.txt", remediesThatPrint("a\nb\n")},
 	{note.UnknownFlag, "--events=events --nope", nil},
 	{note.GuessedOutputHeader, `--command "printf 'a,b\nc,d'" a.txt --output-format csv`, remediesThatPrint("line\n\"a,b\"\n\"c,d\"\n")},
-	{note.GuessedOutputType, "--command cat --sql 'SELECT max(a) FROM input' many.csv", nil},
 	{note.MixedOutputs, "--command 'cat {}' --sql 'SELECT count(*) n FROM input' table a.txt", remediesThatPrint("n\n5\n")},
 	{note.OutputStaysLines, "--command cat --sql 'FROM input' a.txt --follow --dry-run", nil},
 	{note.OutputNeedsFormat, "--command cat --sql 'FROM input' a.txt --incremental -o new/", nil},
@@ -233,7 +238,8 @@ func (w *workspace) rerunWithRemedy(args []string, n *pb.Note, remedy int, want 
 		if r.GetNeedsValue() {
 			flag = name + want.flagValue
 		}
-		args = slices.DeleteFunc(slices.Clone(args), func(arg string) bool { return strings.HasPrefix(arg, name) })
+		isReplaced := func(arg string) bool { return strings.HasPrefix(arg, name) && !slices.Contains(r.GetFlags(), arg) }
+		args = slices.DeleteFunc(slices.Clone(args), isReplaced)
 		at := len(args)
 		isOfStep := func(c *pb.JobChange) bool { return strings.HasPrefix(c.GetField(), "stages[]") }
 		if query := slices.Index(args, "--sql"); query >= 0 && slices.ContainsFunc(r.GetChanges(), isOfStep) {
@@ -281,8 +287,9 @@ func TestNotes_AppearAndTheirRemediesWork(t *testing.T) {
 
 func TestNotes_OfOneKindShareOneLine(t *testing.T) {
 	skipWithoutSQL(t)
-	w := newWorkspace(t, fileContents{"a.csv": "a,b\n1.9,1.9\n1.10,1.10\n"})
-	for _, line := range []string{"run 'FROM input' a.csv", "run -q 'FROM input' a.csv", `run -q "SELECT 'nan'::DOUBLE a, a AS b" -o a.json`} {
+	w := newWorkspace(t, nil)
+	const query = `"SELECT 'nan'::DOUBLE a, a AS b"`
+	for _, line := range []string{"run " + query + " -o a.json", "run -q " + query + " -o b.json"} {
 		if got := w.runLine(line); strings.Count(got.stderr, "the column") != 1 || !strings.Contains(got.stderr, "; likewise for b\n") {
 			t.Errorf("%s: %s", line, got.stderr)
 		}

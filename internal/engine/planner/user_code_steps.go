@@ -441,6 +441,9 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 			return err
 		}
 	}
+	if err := b.checkDoubtsFit(b.inputNode, info.InputColumns); err != nil {
+		return err
+	}
 
 	passesContent := b.passesFileContent(info)
 	if err := b.prepareStageForCalls(callOptions{needsWholeBatch: info.TakesWholeBatch}); err != nil {

@@ -107,15 +107,6 @@ func TestDeadLettersFile_IsNotWrittenByDryRun(t *testing.T) {
 	}
 }
 
-func TestWarnings_ReportMacroThatRoundsArgument(t *testing.T) {
-	skipWithoutSQL(t)
-	w := newWorkspace(t, nil)
-	for _, typ := range []string{"INT", "bigint", "DECIMAL(4,1)", "UINT8[]"} {
-		w.runAndWantNotes([]string{"run", "CREATE MACRO m(n " + typ + ") AS n; SELECT m(NULL)"}, note.RoundedArgument)
-	}
-	w.runAndWantNoNote("run 'CREATE MACRO m(n INTERVAL, x DOUBLE) AS x; CREATE MACRO i(n INT) AS n; SELECT m(NULL, 1.5), i(2)'", note.RoundedArgument)
-}
-
 func TestWarnings_ReportRoundingInUnifiedSchemas(t *testing.T) {
 	skipWithoutSQL(t)
 	for _, c := range []struct {

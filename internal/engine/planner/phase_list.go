@@ -39,7 +39,6 @@ func (p *planner) resolveSourceAndTables(ctx context.Context) (err error) {
 		return err
 	}
 	p.spec = p.catalog.Spec
-	p.plan.Notes = note.AppendUnique(p.plan.Notes, p.catalog.Notes...)
 
 	all := p.catalog.Tables
 	for _, t := range all {

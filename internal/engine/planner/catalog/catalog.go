@@ -21,7 +21,6 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
@@ -40,8 +39,6 @@ type Catalog struct {
 	// Tables lists the job's named tables, followed by a table for each set of files that a query reads directly.
 	// Only the name and the source of each table are set.
 	Tables []*workpb.Table
-	// Notes are the warnings about the job's queries.
-	Notes []*pb.Note
 	// HasInput is like jobspec.HasInput, but is also true for an empty list of records that the job reads.
 	HasInput bool
 
@@ -156,9 +153,6 @@ func (c *Catalog) resolveFileReferences(ctx context.Context, sql *string) error 
 	q, err := c.parseCached(ctx, *sql)
 	if err != nil {
 		return err
-	}
-	for _, parameter := range q.RoundingMacroParams {
-		c.Notes = note.MergeAttemptNotes(c.Notes, note.RoundedArgument.New("parameter", parameter))
 	}
 
 	tables := map[*sqlscript.TableRef]string{}

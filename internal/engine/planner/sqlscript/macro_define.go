@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 )
 
@@ -20,8 +21,6 @@ type macroExpander struct {
 	db                 sqlsplit.Querier
 	overloadsByKey     map[macroKey][]*macro // the overloads of each macro or view
 	generatedNameCount int                   // the number of names that expansions have generated so far
-
-	roundingParameters []string // see Query.RoundingMacroParams
 }
 
 // macroKey identifies a macro or a view.
@@ -51,11 +50,10 @@ type macro struct {
 // value, and may be empty.
 type macroParameter struct{ name, typ, defaultValue string }
 
-// integerLiteralCastPattern matches a bound argument that is an integer literal, which no cast rounds.
-var integerLiteralCastPattern = regexp.MustCompile(`^CAST\(-? ?\d+ AS `)
-
-// roundingTypePattern matches the names of the integer and decimal types. A cast to such a type may round a number.
-var roundingTypePattern = regexp.MustCompile(`(?i)^(u?(tiny|small|big|huge)?int(eger|\d*)|dec(imal)?|numeric|long|short|signed)\b`)
+// decimalLiteralCastPattern matches a bound argument that is a literal with a decimal point, and whose parameter has an
+// integer type.
+var decimalLiteralCastPattern = regexp.MustCompile(
+	`(?i)^CAST\([-+( ]*\d* ?\. ?\d*[) ]* AS (u?(tiny|small|big|huge)?int(eger|\d*)|long|short|signed)\)$`)
 
 // addCreateStatement parses a statement CREATE [OR REPLACE] [TEMP] MACRO|FUNCTION|VIEW [IF NOT EXISTS] name …, and
 // records the definition.
@@ -207,7 +205,7 @@ func (m *macro) bindArguments(arguments []macroArgument) ([]macroArgument, bool)
 			return nil, false
 		}
 		if p.typ != "" {
-			bound[i].sql = "CAST(" + bound[i].sql + " AS " + p.typ + ")"
+			bound[i].sql = logicalplan.MacroArgumentCast + "(" + bound[i].sql + " AS " + p.typ + ")"
 		}
 	}
 	return bound, true

@@ -46,7 +46,7 @@ func (x *macroExpander) expandAll(ctx context.Context, sql string) (*Query, erro
 		case err != nil:
 			return nil, err
 		case len(edits) == 0:
-			return newQuery(t, x.roundingParameters)
+			return newQuery(t)
 		case depth == maxExpansionDepth:
 			return nil, errExpansionTooLarge
 		}
@@ -313,8 +313,11 @@ func (x *macroExpander) expandMacroCall(t *parseTree, nameToken int, overloads [
 	case 1:
 		bound, _ := fitting[0].bindArguments(arguments)
 		for i, p := range fitting[0].parameters {
-			if roundingTypePattern.MatchString(p.typ) && !integerLiteralCastPattern.MatchString(bound[i].sql) {
-				x.roundingParameters = append(x.roundingParameters, p.name+" "+p.typ)
+			// Other arguments are checked in the query's plan, once their types are known. A literal may not appear there,
+			// because DuckDB evaluates a LIMIT and the arguments of a table function while it binds the query.
+			if p.typ != "" && decimalLiteralCastPattern.MatchString(bound[i].sql) {
+				return "", t.errorAtToken(nameToken, "the macro's parameter %s has the type %s, which would round its argument: "+
+					"cast the argument explicitly, or change the parameter's type", p.name, p.typ)
 			}
 		}
 		return x.substituteArguments(fitting[0], bound)

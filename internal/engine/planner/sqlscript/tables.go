@@ -21,9 +21,6 @@ type Query struct {
 	// TableRefs lists the query's references to tables and files, in the order of the text. References to WITH queries
 	// are left out.
 	TableRefs []*TableRef
-	// RoundingMacroParams lists the macro parameters that may round their argument because of their type, such as "n
-	// INTEGER". It covers only the macros that the query calls.
-	RoundingMacroParams []string
 
 	tree *parseTree
 }
@@ -46,8 +43,8 @@ type TableRef struct {
 }
 
 // newQuery returns the Query for a tree whose macros and views are already expanded.
-func newQuery(t *parseTree, rounding []string) (*Query, error) {
-	q := &Query{RoundingMacroParams: rounding, tree: t}
+func newQuery(t *parseTree) (*Query, error) {
+	q := &Query{tree: t}
 	for _, p := range t.nodes {
 		r := t.tableRefAt(p)
 		if r == nil {

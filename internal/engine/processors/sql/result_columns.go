@@ -125,7 +125,7 @@ func (r *queryRun) inferResultColumns(ctx context.Context, i *instance) (query s
 		return step.Query, nil, nil //nolint:nilerr // running the query reports the error
 	}
 	if len(r.in.Parts) > 0 { // without records, the types of the columns are only placeholders
-		if err := checkParamRounding(ctx, i.db.Rows, step.Query, r.attempt.Params); err != nil {
+		if err := checkParams(ctx, i.db.Rows, step.Query, r.attempt.Params); err != nil {
 			return "", nil, err
 		}
 	}

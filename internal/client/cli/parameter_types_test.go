@@ -52,7 +52,8 @@ func TestMacros_RefuseArgumentThatWouldBeRounded(t *testing.T) {
 	for _, query := range []string{
 		"SELECT twice(1.5)", "SELECT twice(n := -1.5)", "SELECT twice(3 / 2)", "SELECT twice('1.5')", "FROM upto(1.5)",
 		"SELECT first_of([1.5])", "SELECT same_day(TIMESTAMP '2026-01-01 10:00:00')", "SELECT cents(price) FROM 'a.csv'",
-		"SELECT sum(outer_twice(price)) FROM 'a.csv'",
+		"SELECT sum(outer_twice(price)) FROM 'a.csv'", "SELECT twice(price::DOUBLE) FROM 'a.csv'",
+		"CREATE MACRO typed(n INT) AS twice(n); SELECT typed(price) FROM 'a.csv'",
 	} {
 		w.want(w.run("", "run", macros+query), 1, "", "macro's parameter", "cast the argument explicitly")
 	}

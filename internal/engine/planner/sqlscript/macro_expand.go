@@ -4,12 +4,14 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"reflect"
 	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 )
 
@@ -46,6 +48,7 @@ func (x *macroExpander) expandAll(ctx context.Context, sql string) (*Query, erro
 		case err != nil:
 			return nil, err
 		case len(edits) == 0:
+			t.unmarkRedundantCasts()
 			return newQuery(t)
 		case depth == maxExpansionDepth:
 			return nil, errExpansionTooLarge
@@ -57,6 +60,26 @@ func (x *macroExpander) expandAll(ctx context.Context, sql string) (*Query, erro
 		}
 		sql = t.textWithEdits(append(edits, names...))
 	}
+}
+
+// unmarkRedundantCasts respells the cast of each macro argument that the user has already cast to the same type. DuckDB
+// merges such casts into one with the outer location, which would make the user's cast look like the macro's.
+func (t *parseTree) unmarkRedundantCasts() {
+	isMarked := func(n node) bool { return t.tokenAt(t.tokenIndexOf(n)).text == logicalplan.MacroArgumentCast }
+	text := []byte(t.text)
+	for _, n := range t.nodes {
+		if !n.hasType("OPERATOR_CAST") || !isMarked(n.node) {
+			continue
+		}
+		innermost := n.node
+		for reflect.DeepEqual(objectField(innermost, "child")["cast_type"], n.node["cast_type"]) {
+			innermost = objectField(innermost, "child")
+		}
+		if !isMarked(innermost) {
+			copy(text[t.tokenAt(t.tokenIndexOf(n.node)).startOffset:], "CAST")
+		}
+	}
+	t.text = string(text)
 }
 
 // expandOutermost returns the edits that expand the outermost macros and views. It also returns the select items

@@ -174,17 +174,11 @@ func TestIncremental_HeaderOnlyInput(t *testing.T) {
 	w.want(w.run("", filter...), 1, "", "Binder Error", "--types")
 	w.want(w.run("", append(filter, "--types", "v DOUBLE")...), 0, "")
 
-	w.runAndWantNoNote("run --incremental 'FROM input' header.csv -o empty.parquet/", note.EmptyAsText)
+	w.want(w.runLine("run --incremental 'FROM input' header.csv -o empty.parquet/"), 0, "")
 
 	w.writeFile("header.csv", "k,v\na,7\n")
-	w.runAndWantNoNote("run --incremental 'FROM input' header.csv -o empty.parquet/", note.NumbersAsText)
+	w.want(w.runLine("run --incremental 'FROM input' header.csv -o empty.parquet/"), 0, "")
 	w.want(w.run("", "run", "SELECT typeof(v) t FROM input", "empty.parquet", "--output-format", "csv"), 0, "t\nBIGINT\n")
-
-	// These jobs do write a row.
-	w.writeFile("other.csv", "k,v\n")
-	w.writeFile("nulls.csv", "k,v\n,\n")
-	w.runAndWantNotes(w.splitArgs("run --incremental 'FROM input' nulls.csv -o nulls.parquet/"), note.EmptyAsText)
-	w.runAndWantNotes(w.splitArgs("run --incremental 'SELECT max(v) v FROM batch' other.csv -o max.parquet/"), note.EmptyAsText)
 }
 
 // awaitLineWith reads lines until one contains the text.

@@ -3,102 +3,86 @@ package cli
 import (
 	"strings"
 	"testing"
-
-	"github.com/millrace/millrace/internal/contract/note"
 )
 
-func TestEmptyColumns_WarnWhenFirstStored(t *testing.T) {
+const emptyTextMessage = "has no values in the output and is stored as text"
+
+func TestEmptyColumns_RefuseLaterNumbers(t *testing.T) {
 	skipWithoutSQL(t)
-	for _, c := range []struct{ extension, empty, numbers, columns, value string }{
-		{"csv", "id,v,w\n1,,\n", "id,v,w\n2,9,\n3,10,\n", "v, w", "v"},
-		{
-			"jsonl", `{"id":1,"tags":[],"user":{"age":null,"name":"a"}}` + "\n",
-			`{"id":2,"tags":[7],"user":{"age":9}}` + "\n" + `{"id":3,"user":{"age":10}}` + "\n", "tags, user.age", `"user".age`,
-		},
+	const nested, nestedNumbers = `{"id":1,"tags":[],"u":{"age":null,"name":"a"}}`, `{"id":2,"u":{"age":9}}` + "\n" + `{"id":3,"u":{"age":10}}`
+	for _, c := range []struct{ format, extension, empty, later, query, path, value, want string }{
+		{"parquet", "csv", "id,v\n1,", "id,v\n2,9\n3,10", "FROM input", "v", "v", "10"},
+		{"arrow", "csv", "id,v\n1,", "id,v\n2,9", "SELECT id, v AS W FROM input", "w", "w", "9"},
+		{"delta", "csv", "id,v\n1,", "id,v\n2,9\n3,10", "FROM input", "v", "v", "10"},
+		{"parquet", "jsonl", nested, nestedNumbers, "FROM input", "u.age", "u.age", "10"},
+		{"arrow", "jsonl", nested, nestedNumbers, "SELECT u.age AS w FROM input", "w", "w", "10"},
+		{"delta", "jsonl", nested, `{"id":2,"tags":[9,10]}`, "FROM input", "tags", "list_max(tags)", "10"},
 	} {
-		for _, format := range []string{"parquet", "delta"} {
-			t.Run(c.extension+" to "+format, func(t *testing.T) {
-				w := newInProcessWorkspace(t, map[string]string{"in/1." + c.extension: c.empty})
-				run := "run --incremental 'FROM input' in --output-format " + format + " -o "
-				warning := w.runAndWantNotes(w.splitArgs(run+"out/ -q"), note.EmptyAsText)
-				if got := warning.GetValues()["columns"]; got != c.columns {
-					t.Errorf("the warning names %s, want %s", got, c.columns)
-				}
-				declared := append(w.splitArgs(run+"declared/"), warning.GetRemedies()[0].GetFlags()...)
-				w.want(w.run("", declared...), 0, "")
-				w.writeFile("in/2."+c.extension, strings.Replace(c.empty, "1", "4", 1))
-				w.runAndWantNoOutput(run + "out/")
+		t.Run(c.extension+" to "+c.format, func(t *testing.T) {
+			w := newInProcessWorkspace(t, map[string]string{"in/1." + c.extension: c.empty + "\n"})
+			run := "run -q --incremental '" + c.query + "' in -o out/ --output-format " + c.format
+			w.want(w.runLine(run), 0, "")
 
-				w.writeFile("in/3."+c.extension, c.numbers)
-				w.runAndWantNotes(w.splitArgs(run+"out/ -q"), note.NumbersAsText)
-				w.want(w.run("", declared...), 0, "")
-				w.runAndWantNoNote(run+"other/", note.NumbersAsText)
-				for _, output := range []string{"declared", "other"} {
-					w.want(w.runLine("run 'SELECT max("+c.value+")::INT n FROM input' --output-format csv "+output), 0, "n\n10\n")
-				}
-			})
+			w.writeFile("in/2."+c.extension, c.later+"\n")
+			w.want(w.runLine(run), 1, "", `"`+c.path+`" `+emptyTextMessage, "--overwrite")
+			w.want(w.runLine("run 'SELECT count(*) n FROM input' --output-format csv out"), 0, "n\n1\n")
+
+			w.want(w.runLine(run+" --overwrite"), 0, "")
+			w.want(w.runLine("run 'SELECT max("+c.value+") n FROM input' --output-format csv out"), 0, "n\n"+c.want+"\n")
+		})
+	}
+}
+
+func TestEmptyColumns_NestedFieldGetsTypeInTotals(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, map[string]string{"in/1.jsonl": `{"u":{"age":null}}` + "\n"})
+	const run = "run -q --incremental 'SELECT max(u.age) v FROM input' in -o totals.csv"
+	w.runAndWantNoOutput(run)
+	w.writeFile("in/2.jsonl", `{"u":{"age":9}}`+"\n"+`{"u":{"age":10}}`+"\n")
+	w.want(w.runLine(run), 0, "")
+	if got := w.readFile("totals.csv"); got != "v\n10\n" {
+		t.Errorf("got %q, want the maximum 10", got)
+	}
+}
+
+func TestEmptyColumns_AcceptDeclaredText(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, map[string]string{"in/1.csv": "id,v\n1,\n"})
+	const run = "run -q --incremental 'FROM input' in -o 'out/*.parquet'"
+	w.runAndWantNoOutput(run)
+	w.writeFile("in/2.csv", "id,v\n2,9\n")
+	w.want(w.runLine(run+" --types 'v VARCHAR'"), 0, "")
+	w.want(w.runLine("run 'SELECT count(*) n, max(v) v FROM input' --output-format csv out"), 0, "n,v\n2,9\n")
+}
+
+func TestEmptyColumns_KeepTypeOfEarlierValues(t *testing.T) {
+	skipWithoutSQL(t)
+	for first, want := range map[string]string{`"x"`: "x,x", "9": "10,10"} {
+		w := newInProcessWorkspace(t, nil)
+		for i, value := range []string{first, "null", "10"} {
+			w.writeFile("in/"+"abc"[i:i+1]+".jsonl", strings.ReplaceAll(`{"v":?,"s":{"v":?},"unused":null}`, "?", value)+"\n")
+			w.runAndWantNoOutput("run --incremental 'SELECT v, s FROM input' in -o 'out/*.parquet'")
 		}
+		w.want(w.runLine("run 'SELECT max(v) a, max(s.v) b FROM input' --output-format csv out"), 0, "a,b\n"+want+"\n")
 	}
 }
 
-func TestEmptyColumns_DoNotWarnIfTextOrNotStored(t *testing.T) {
+func TestEmptyColumns_GetTypeOfNumbersAfterSample(t *testing.T) {
 	skipWithoutSQL(t)
-	w := newInProcessWorkspace(t, nil)
-	for i, value := range []string{`"x"`, "null", "7"} {
-		w.writeFile("in/"+"abc"[i:i+1]+".jsonl", strings.ReplaceAll(`{"v":?,"s":{"v":?},"unused":null}`, "?", value)+"\n")
-		w.runAndWantNoOutput("run --incremental 'SELECT v, s FROM input' in -o 'out/*.parquet'")
-		w.runAndWantNoNote("run --incremental 'SELECT v, unused FROM input' in -o 'text/*.csv'", note.EmptyAsText)
-	}
+	w := newInProcessWorkspace(t, map[string]string{"a.csv": withLinesAfterSample("note,v\n", linePadding+",\n", "end,9\nend,10")})
+	w.want(w.runLine("run 'FROM input' a.csv -o out.parquet"), 0, "")
+	w.want(w.runLine("run 'SELECT max(v) v FROM input' --output-format csv out.parquet"), 0, "v\n10\n")
 }
 
-func TestAppend_WarnsOfNumbersInTextColumn(t *testing.T) {
+func TestAppend_RefusesNumbersOnlyInEmptyTextColumn(t *testing.T) {
 	skipWithoutSQL(t)
-	for _, format := range []string{"parquet", "delta"} {
+	for _, format := range []string{"parquet", "arrow", "delta"} {
 		w := newInProcessWorkspace(t, nil)
 		run := "run --append -o out/ --output-format " + format + " --sql "
-		w.runAndWantNoOutput(run + `"SELECT 'x' v, [{'a': 'x'}] s"`)
-		w.want(w.runLine(run+`"SELECT 15 v, [{'a': 7}] s" -q`), 0, "", `numbers in "v"`, `numbers in "s.a"`)
-		w.runAndWantNoOutput(run + `"SELECT NULL::INT v, [{'a': 7::VARCHAR}] s"`)
-	}
-}
-
-func TestEmptyColumns_WarnOfEmptyListInLaterRun(t *testing.T) {
-	skipWithoutSQL(t)
-	for _, format := range []string{"parquet", "delta"} {
-		w := newInProcessWorkspace(t, map[string]string{"in/a.jsonl": `{"id":1}` + "\n"})
-		run := "run --incremental 'FROM input' in -o out/ --output-format " + format
-		w.runAndWantNoNote(run, note.EmptyAsText)
-		w.writeFile("in/b.jsonl", `{"id":2,"tags":[]}`+"\n")
-		w.runAndWantNotes(w.splitArgs(run), note.EmptyAsText)
-	}
-}
-
-func TestEmptyColumns_WarnWhenRenamed(t *testing.T) {
-	skipWithoutSQL(t)
-	record := func(value string) string {
-		return strings.ReplaceAll(`{"v":?,"u":{"age":?,"name":"a","unused":null}}`, "?", value) + "\n"
-	}
-	for _, format := range []string{"parquet", "delta"} {
-		for _, path := range []string{"u.age", "v"} {
-			w := newInProcessWorkspace(t, map[string]string{"in/1.jsonl": record("null")})
-			start := "run --incremental in --output-format " + format
-			run := start + " --sql 'SELECT " + path + " AS w FROM input' -o "
-			typed := start + " --sql 'SELECT u.name, u.age::INT n FROM input WHERE u.unused IS NULL' -o typed/"
-			warning := w.runAndWantNotes(w.splitArgs(run+"out/"), note.EmptyAsText)
-			if got := warning.GetValues()["columns"]; got != path {
-				t.Errorf("the warning names %s, want %s", got, path)
-			}
-			declared := append(w.splitArgs(run+"declared/"), warning.GetRemedies()[0].GetFlags()...)
-			w.want(w.run("", declared...), 0, "")
-			w.runAndWantNoOutput(typed)
-			w.writeFile("in/2.jsonl", record("null")+record("null"))
-			w.runAndWantNoOutput(run + "out/")
-
-			w.writeFile("in/3.jsonl", record("9")+record("10"))
-			w.runAndWantNotes(w.splitArgs(run+"out/"), note.NumbersAsText)
-			w.runAndWantNoOutput(typed)
-			w.want(w.run("", declared...), 0, "")
-			w.want(w.runLine("run 'SELECT max(w)::INT n FROM input' --output-format csv declared"), 0, "n\n10\n")
-		}
+		w.runAndWantNoOutput(run + `"SELECT NULL::VARCHAR v, [{'a': 'x'}] s"`)
+		w.runAndWantNoOutput(run + `"SELECT NULL::INT v, [{'a': 7}] s"`)
+		w.want(w.runLine(run+`"SELECT 15 v, [{'a': 7}] s"`), 1, "", `"v" `+emptyTextMessage)
+		w.runAndWantNoOutput(run + `"SELECT 'x' v, [{'a': 7}] s"`)
+		w.runAndWantNoOutput(run + `"SELECT 15 v, [{'a': 7}] s"`)
 	}
 }

@@ -85,7 +85,6 @@ var noteCases = []struct {
 	{note.GuessedTableTypes, "'FROM input' a.csv -o t.delta", nil},
 	{note.GuessedDateOrder, "'SELECT d FROM input' day.csv", remediesThatPrint("d\n2026-01-02\n")},
 	{note.GuessedCentury, "'SELECT d FROM input' old.csv", remediesThatPrint("d\n7/25/62\n", "d\n2062-07-25\n")},
-	{note.DroppedNanoseconds, "'SELECT count(DISTINCT v) n FROM input' late.csv", []remedyCase{{flagValue: "v TIMESTAMP_NS", wantStdout: "n\n2\n"}}},
 	{note.Restarted, "'SELECT min(v) v FROM input' late.csv", remediesThatPrint("v\n01220\n")},
 	{note.SkippedPreamble, "'SELECT count(*) > 0 a FROM input' title.csv --max-bad 9", remediesThatPrint("a\ntrue\n")},
 	{note.SkippedComments, "'SELECT count(*) n FROM input' comment.csv --max-bad 1", remediesThatPrint("n\n3\n")},
@@ -159,9 +158,6 @@ var noteCases = []struct {
 
 // setupsByNoteKind prepare the inputs that can't be given as text in noteCaseFiles.
 var setupsByNoteKind = map[*note.Kind]func(*workspace){
-	note.DroppedNanoseconds: func(w *workspace) {
-		w.writeFile("late.csv", csvWithValuesAfterSample("2026-01-02 10:00:00.123456", "2026-01-02 10:00:00.123456789"))
-	},
 	note.Restarted:          func(w *workspace) { w.writeFile("late.csv", csvWithValuesAfterSample("2000", "01220")) },
 	note.SkippedExisting:    func(w *workspace) { w.want(w.runWithOutputName("cat", "done", "{name}", "a.csv"), 0, "") },
 	note.SkippedSpecial:     func(w *workspace) { w.makeFIFO("in/pipe") },

@@ -40,21 +40,6 @@ func TestSchemaInference_LateDateSetsOrderForAllColumns(t *testing.T) {
 	w.want(w.run("", "run", "--batch", "1/3", "--sql", "SELECT b FROM input WHERE note = 'end'", "a.csv"), 1, "", "use --csv-date-format %m/%d/%Y")
 }
 
-func TestSchemaInference_WarnsOnceOfDroppedNanoseconds(t *testing.T) {
-	skipWithoutSQL(t)
-	const micros, nanos = "2026-01-02 10:00:00.123456", "2026-01-02 10:00:00.123456789"
-	w := newWorkspace(t, map[string]string{
-		"early.csv": "t\n" + nanos + "\n", "late.csv": withLinesAfterSample("note,t\n", linePadding+","+micros+"\n", "end,"+nanos),
-		"late.json": withLinesAfterSample("", `{"note":"`+linePadding+`","t":["`+micros+`"]}`+"\n", `{"t":["`+nanos+`"]}`),
-	})
-	for _, file := range []string{"early.csv", "late.csv", "late.json"} {
-		got := w.run("", "run", "--sql", "SELECT count(DISTINCT t) AS n FROM input", file)
-		if w.want(got, 0, "n\n1\n"); strings.Count(got.stderr, "guessed TIMESTAMP for the column t, which has nanoseconds (--types") != 1 {
-			t.Errorf("%s: %s", file, got.stderr)
-		}
-	}
-}
-
 func TestSchemaInference_StreamAcceptsLateTrailingZero(t *testing.T) {
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"a.csv": withLinesAfterSample("note,price\n", linePadding+",12.5\n", "end,12.50")})

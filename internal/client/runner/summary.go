@@ -87,8 +87,7 @@ func (r *jobRun) addRepeatedCallsWarning(err error) error {
 // maxRememberedNotices is roughly how many emitted notices a run remembers, to avoid emitting them twice.
 const maxRememberedNotices = 200
 
-// emitNewJobNotices emits each of the job's notices once, except for those that emitConversionNotes handles. It skips a
-// notice about dropped nanoseconds if the planner has already warned about that column's type.
+// emitNewJobNotices emits each of the job's notices once, except for those that emitConversionNotes handles.
 func (r *jobRun) emitNewJobNotices(job *pb.Job) {
 	// Forget the notes that the job no longer lists. A stream drops old notes, and they never come back.
 	if len(r.emittedJobNotices) > maxRememberedNotices {
@@ -96,10 +95,7 @@ func (r *jobRun) emitNewJobNotices(job *pb.Job) {
 	}
 
 	for _, n := range note.FilterBySeverity(job.GetNotes(), note.Notice) {
-		isSameWarning := func(planned *pb.Note) bool {
-			return note.DroppedNanoseconds.Is(n) && note.GuessedType.Is(planned) && planned.Values["column"] == n.Values["column"]
-		}
-		if !isOutputConversionNote(n) && !slices.ContainsFunc(job.GetNotes(), isSameWarning) && !note.Contains(r.emittedJobNotices, n) {
+		if !isOutputConversionNote(n) && !note.Contains(r.emittedJobNotices, n) {
 			r.emittedJobNotices = append(r.emittedJobNotices, n)
 			r.emitNote(n)
 		}

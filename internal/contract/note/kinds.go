@@ -108,8 +108,6 @@ var (
 	GuessedCentury = defineKind("guessed_century", Warning,
 		"guessed the century: $value in the column $column is $date ($1 keeps the text; $2 confirms it)",
 		setField("source.types", "$column VARCHAR"), setTimeFormat)
-	DroppedNanoseconds = defineKind("dropped_nanoseconds", Notice,
-		"guessed $type for the column $column, which has nanoseconds ($1 changes that)", withUserValue(setField("source.types", "")))
 	Restarted = defineKind("restarted", Warning,
 		"started again: $reasons; $1 avoids the second run", combineRemedies(setField("source.types", "$types"), setTimeFormat))
 	SeparateDataRoot = defineKind("separate_data_root", Remark,
@@ -493,10 +491,6 @@ var (
 		"the column \"$column\" is $type now, and was $old in earlier runs, whose output stays as it is: to read all input with the "+
 			"same type, choose another $1; or if the output is not a table, use $2, which deletes the earlier output",
 		withUserValue(addFlag("output", "")), addOverwriteFlag)
-	EmptyAsText = defineKind("empty_as_text", Warning,
-		"found no values for $columns, so the output stores text there, even if later runs find numbers: to store "+
-			"another type, declare it as in $1; you must then also choose another $2, or run once with $3"+rebuildCautionText,
-		setField("source.types", "$types"), useOtherOutput, addOverwriteFlag)
 	NoOutputFile = defineKind("no_output_file", Warning,
 		"the result has no rows and its columns are unknown, so $folder has no data file, which readers such as DuckDB need: to get "+
 			"an empty file, declare the columns of a program or function as in $1, or those of the input as in $2",
@@ -508,9 +502,6 @@ var (
 		"the stream could not read any records of $file, which was rotated away or overwritten during the wait for values: "+
 			"include rotated files in the input, or avoid the wait by declaring each type, as in $1",
 		setField("source.types", "price DOUBLE"))
-	NumbersAsText = defineKind("numbers_as_text", Notice,
-		"the numbers in \"$column\" are stored as text to fit the existing output, so 10 sorts before 9: "+
-			"to keep them as numbers, write all input to another $1; if you want text, declare that with CAST or --types", useOtherOutput)
 	DateOrderChanged = defineKind("date_order_changed", Error,
 		"the new dates in the column \"$column\" fit only $format, but earlier runs read it as $old: if only the new files are written "+
 			"that way, add $1; otherwise the earlier dates are wrong, and $2 deletes the output and builds it again",
@@ -557,10 +548,7 @@ var (
 	ChangedOnRead    = defineKind("changed_on_read", Warning, "the column \"$column\" $change")
 	IgnoredMeaning   = defineKind("ignored_meaning", Warning, "ignored $meaning for $files, so $change $columns: $advice")
 	ChangedForPython = defineKind("changed_for_python", Notice, "the column \"$column\" $change in Python")
-	RoundedArgument  = defineKind("rounded_argument", Warning,
-		"the macro's parameter $parameter rounds any argument that has more decimals, which DuckDB would refuse: "+
-			"if you want rounding, cast the argument in the macro's body")
-	LostForms = defineKind("lost_forms", Notice,
+	LostForms        = defineKind("lost_forms", Notice,
 		"a query may return its arrays, tensors, tuples and sets as plain lists, because DuckDB doesn't show where its columns come from")
 	MissingForQuery = defineKind("missing_for_query", Notice,
 		"a query reads the column \"$column\" as NULL wherever it is missing from a function's results")

@@ -69,7 +69,7 @@ var acceptedLosses = []lossGroup{
 	{"A forgotten wait looks the same as a helper daemon, and a forgotten result the same as a scratch file.",
 		[]*Kind{ChildKilled, DeletedFiles}},
 	{"The result follows from the user's own code or declaration.", []*Kind{
-		StateLost, UndeclaredKey, ReturnsBool, ListOfRecords, MissingForQuery, NullKey, RoundedArgument, RepeatedFiles,
+		StateLost, UndeclaredKey, ReturnsBool, ListOfRecords, MissingForQuery, NullKey, RepeatedFiles,
 	}},
 	{"A header can't be told from a record of text, so refusing would refuse every CSV file that has only text.", []*Kind{
 		GuessedHeader, GuessedNoHeader, GuessedOutputHeader, SkippedHeader, SkippedPreamble, SkippedComments, GuessedNoPreamble,
@@ -92,8 +92,8 @@ var acceptedLosses = []lossGroup{
 	{"A watermark can follow only the times that the records have.", []*Kind{StreamTimeless, StreamFutureTimes, TimeAfterFilter}},
 	{"A mount or a clock is wrong, which Millrace can't tell from a correct one.", []*Kind{HostPassedOver, CursorAhead}},
 	{"The types of text are inferred from a sample, and the job doesn't stop for a value that has two readings.", []*Kind{
-		GuessedType, GuessedText, GuessedMoreTypes, GuessedOutputType, GuessedDateOrder, GuessedCentury, DroppedNanoseconds,
-		EmptyAsText, NumbersAsText, RepeatedHeader,
+		GuessedType, GuessedText, GuessedMoreTypes, GuessedOutputType, GuessedDateOrder, GuessedCentury,
+		RepeatedHeader,
 	}},
 	{"A stream keeps running with the columns, windows and files that it has, and doesn't hold back what misses them.", []*Kind{
 		DroppedLate, StreamLate, StreamInput, UnknownField, UnknownFieldsSum, TableLacksColumn, PartsReplaced, LostWhileWaiting,

@@ -12,7 +12,6 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
@@ -100,8 +99,9 @@ func (r ReadRequest) warnAboutAlteredRows(batch *textreader.Batch) {
 	for _, file := range batch.FilesWithRepeatedHeader {
 		r.OnNote(note.RepeatedHeader.New("file", cmp.Or(file, "the input")))
 	}
-	for _, c := range batch.ColumnsWithDroppedNanos {
-		r.OnNote(note.DroppedNanoseconds.New("type", c.Type, "column", jobspec.QuoteIdentifierIfNeeded(protocol.Truncate(c.Name, maxNameBytesInNote))))
+	for _, name := range batch.ColumnsWithDroppedNanos {
+		r.OnNote(note.ChangedOnRead.New("column", protocol.Truncate(name, maxNameBytesInNote),
+			"change", "has nanoseconds, and is read in microseconds; to keep them, declare TIMESTAMP_NS with --types"))
 	}
 }
 

@@ -89,6 +89,7 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOpt
 			c.SourceKey = sourceFieldName(found)
 			c.TimeFormat = found.GetTimeFormat()
 			c.IsTypeInferred = found.GetGuessed() && found.GetType() == c.Type
+			c.RefusesNanoseconds = c.IsTypeInferred && found.GetRefusesNanoseconds()
 			c.RejectUnknownFields = slices.Contains(r.ClosedColumns, c.Name)
 			c.IsEmptyInSample = c.IsTypeInferred && found.GetEmpty() && c.Type == "VARCHAR"
 			c.IsTypeFromSchema = found.GetOfSchema() && found.GetType() == c.Type
@@ -260,6 +261,10 @@ func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 	case mismatches != nil && mismatches[0].ActualTimeFormat != "":
 		hint = "the order of day and month was guessed from the first records; to change it, use " +
 			note.FormatFlag("", "csv-date-format", mismatches[0].ActualTimeFormat)
+	case mismatches != nil && mismatches[0].HasNanoseconds():
+		m := mismatches[0]
+		hint = fmt.Sprintf("the first records have no nanoseconds; to keep them, use --types '%s %s'",
+			jobspec.QuoteIdentifierIfNeeded(m.Column.Name), m.TypeWithNanoseconds())
 	case mismatches != nil && mismatches[0].Column.IsEmptyInSample:
 		name := jobspec.QuoteIdentifierIfNeeded(mismatches[0].Column.Name)
 		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'",

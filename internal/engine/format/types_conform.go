@@ -12,7 +12,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -278,16 +277,14 @@ func (e *conformingEncoder) Write(batch arrow.RecordBatch) (err error) {
 		}
 	}
 
+	if err := CheckFitsEmptyText(batch, e.options.ExistingFiles.GetEmptyText()); err != nil {
+		return err
+	}
 	conformed, err := e.conformer.conformBatch(batch)
 	if err != nil {
 		return err
 	}
 	defer conformed.Release()
-	for i, at := range e.conformer.inputIndexes {
-		if field := conformed.Schema().Field(i); at >= 0 && !formats.Lookup(e.fileFormat).IsText {
-			WarnNumbersBecomeText(field.Name, batch.Column(at), field, e.options.OnNote)
-		}
-	}
 
 	// The first batch determines the file's schema. Without ExistingFiles, NewEncoder returns the format's own encoder.
 	if e.encoder == nil {

@@ -14,10 +14,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/compute"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqltype"
-	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // This file converts a column to the type that it has in a folder's existing files. Unlike Cast, the conversion fails
@@ -123,32 +120,6 @@ func mayConvertLosslessly(from, to arrow.Field) bool {
 		return false
 	}
 	return sqltype.CastCompatibility(toType, fromType) != sqltype.NeverFits
-}
-
-// WarnNumbersBecomeText reports a note for a column, or each of its nested fields, whose numbers become text when the
-// column is converted to the field `to`. The argument path is the column's name.
-func WarnNumbersBecomeText(path string, col arrow.Array, to arrow.Field, onNote func(*pb.Note)) {
-	switch from := col.DataType(); {
-	case onNote == nil, col.NullN() == col.Len():
-	case isNumberType(from):
-		if !isNumberType(to.Type) && FieldSQLType(to) == "VARCHAR" {
-			onNote(note.NumbersAsText.New("column", protocol.Truncate(path, maxNameBytesInNote)))
-		}
-	case nestedKind(from) != "" && nestedKind(from) == nestedKind(to.Type):
-		for i, field := range to.Type.(arrow.NestedType).Fields() {
-			at := matchingChildIndex(from, field, i)
-			if at < 0 {
-				continue
-			}
-			childPath := path
-			if from.ID() == arrow.STRUCT {
-				childPath += "." + field.Name
-			}
-			values := array.MakeFromData(col.Data().Children()[at])
-			WarnNumbersBecomeText(childPath, values, field, onNote)
-			values.Release()
-		}
-	}
 }
 
 // convertLosslessly converts a column to a field that conformField has returned. If a value doesn't fit, the error

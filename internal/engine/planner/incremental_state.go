@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/apache/arrow-go/v18/arrow"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -151,7 +152,7 @@ func (b *stageBuilder) checkStateTypes(earlier, current *bookmarkpb.CarriedQuery
 		sampled := format.FindColumn(b.incremental.savedSchema.GetColumns(), c.GetName())
 		switch old := earlier.GetInputs()[i].GetType(); {
 		case old == c.GetType():
-		case sampled.GetEmpty() && sampled.GetType() == old:
+		case sampled.GetEmpty() && sampled.GetType() == old, b.nestedFieldHadNoValues(c.GetName()):
 			wasEmpty = true
 		case !sqlsplit.IsWiderNumberType(old, c.GetType()) || slices.Contains(typeSensitive, c.GetName()):
 			return errIncompatibleState("they have the column %.60q as %.60s, and this job reads it as %.60s (--types declares it)", c.GetName(), old, c.GetType())
@@ -169,6 +170,19 @@ func (b *stageBuilder) checkStateTypes(earlier, current *bookmarkpb.CarriedQuery
 		}
 	}
 	return nil
+}
+
+// nestedFieldHadNoValues reports whether the input's field at a path, such as user.age, was NULL in all earlier runs.
+func (b *stageBuilder) nestedFieldHadNoValues(path string) bool {
+	var observed []*workpb.Column
+	for _, c := range b.incremental.savedSchema.GetColumns() {
+		if c.GetShownType() != "" {
+			observed = append(observed, &workpb.Column{Name: c.GetName(), Type: c.GetShownType()})
+		}
+	}
+	return slices.ContainsFunc(format.LeafPaths(format.ToArrowSchema(observed)), func(leaf arrow.Field) bool {
+		return sqlname.Equal(leaf.Name, path) && leaf.Type.ID() == arrow.NULL
+	})
 }
 
 // recordStateInBookmark records in the bookmark's draft which state an incremental job carries over between runs. Call

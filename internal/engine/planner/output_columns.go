@@ -10,8 +10,6 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
@@ -49,6 +47,9 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 	}
 
 	files.FillExistingSchema(ctx, step)
+	if err := b.findEmptyTextInFolder(ctx, step.GetExisting()); err != nil {
+		return err
+	}
 	b.adoptStorageVariants(files, step.GetExisting())
 	// Skip the check if the result's columns are unknown, or may come from a placeholder.
 	if len(b.lastOutput.columns) == 0 || b.source.inferred.HasOnlyPlaceholderColumn() {
@@ -63,65 +64,6 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 	}
 	b.warnOfTimeZoneMismatch(files)
 	return format.CheckMatchesExistingFiles(step, b.lastOutput.columns, b.mayBeAllNullType)
-}
-
-// warnOfUntypedColumns warns if an incremental job stores columns or nested fields as text because they have no values,
-// since a later run can't change the stored type. It also reports the nested fields whose numbers are read as text for
-// that reason. Other numbers are converted, and reported, when they are written.
-func (b *stageBuilder) warnOfUntypedColumns(ctx context.Context) {
-	storesTypes := b.plan.GetFileEncoding() != nil && !formats.Lookup(b.plan.GetFileEncoding().GetFormat()).IsText
-	if b.incremental == nil || b.source.inferred == nil || !storesTypes || b.bookmark.GetReplacesResult() {
-		return
-	}
-	writesNoFile := b.plan.GetFileEncoding().GetOmitIfEmpty() && b.source.inferred.HasOnlyHeaders() && !b.mayAddRows
-	if writesNoFile {
-		return
-	}
-
-	// emptyPaths and declarations are for the warning. textColumns are the result's columns that contain text, and
-	// newTextColumns are those of them that the output doesn't have yet.
-	var emptyPaths, declarations, textColumns, newTextColumns []string
-	for _, c := range b.plan.GetResultColumns() {
-		untyped := b.source.inferred.FindUntypedFields(c, b.plan.GetFileEncoding().GetExisting().GetColumns())
-		for _, path := range untyped.NumericPaths {
-			b.addNote(note.NumbersAsText.New("column", path))
-		}
-		// An existing lake table gains a column only once that has values, except for a list.
-		hasName := func(f *workpb.LakeField) bool { return sqlname.Equal(f.GetName(), c.GetName()) }
-		isInTable := b.usesExistingTableSchema() && slices.ContainsFunc(b.plan.GetOutputTable().GetColumns(), hasName)
-		isNewList := strings.HasSuffix(c.GetType(), "[]") && !isInTable
-		if len(untyped.EmptyPaths) > 0 && (isNewList || !b.usesExistingTableSchema()) {
-			emptyPaths = append(emptyPaths, untyped.EmptyPaths...)
-			declarations = append(declarations, textreader.QuoteFieldNameIfNeeded(c.GetName())+" "+untyped.SuggestedType)
-		}
-		if strings.Contains(c.GetType(), "VARCHAR") {
-			textColumns = append(textColumns, c.GetName())
-			if !isInTable && format.FindColumn(b.plan.GetFileEncoding().GetExisting().GetColumns(), c.GetName()) == nil {
-				newTextColumns = append(newTextColumns, c.GetName())
-			}
-		}
-	}
-
-	// The remaining input columns may reach the output under another name, or as part of an expression.
-	inText := b.newLineageFilter(ctx, textColumns)
-	inNewText := b.newLineageFilter(ctx, newTextColumns)
-	for i, c := range b.source.columns {
-		if format.FindColumn(b.plan.GetResultColumns(), c.GetName()).GetType() == c.GetType() {
-			continue
-		}
-		untyped := b.source.inferred.FindUntypedFields(c, nil)
-		for _, path := range inText(i, untyped.NumericPaths) {
-			b.addNote(note.NumbersAsText.New("column", path))
-		}
-		if paths := inNewText(i, untyped.EmptyPaths); len(paths) > 0 {
-			emptyPaths = append(emptyPaths, paths...)
-			declarations = append(declarations, textreader.QuoteFieldNameIfNeeded(c.GetName())+" "+untyped.SuggestedType)
-		}
-	}
-
-	if len(emptyPaths) > 0 {
-		b.addNote(note.EmptyAsText.New("columns", note.JoinTruncated(emptyPaths), "types", strings.Join(declarations, ", ")))
-	}
 }
 
 // newLineageFilter returns a filter for paths within a source column, such as user.age. The filter keeps the paths from

@@ -99,6 +99,9 @@ func (b *stageBuilder) planOutputTable(ctx context.Context) (err error) {
 
 	if b.usesExistingTableSchema() {
 		b.plan.FileEncoding.Existing = &workpb.ExistingFiles{}
+		if err := b.findEmptyTextInTable(ctx, b.plan.FileEncoding.Existing); err != nil {
+			return err
+		}
 	}
 	b.guardSelfOverwrite()
 	if err := b.warnIfTableHasBookmarks(ctx); err != nil {

@@ -96,8 +96,6 @@ type stageBuilder struct {
 	// hidesBatchBoundaries means that the current stage has a query's result in several batches, whose boundaries must
 	// stay hidden from the user's code.
 	hidesBatchBoundaries bool
-	// mayAddRows means that a query may return rows for an input without records, as count(*) does.
-	mayAddRows bool
 	// boundaryExposure says how much the user's code can see of the source's batch boundaries. It only ever increases.
 	boundaryExposure boundaryExposure
 	// needsRecordNumbers means that the positions of the source's text must be the numbers of its records.

@@ -160,7 +160,17 @@ func (p *planner) passThroughColumns(ctx context.Context, t *infer.TableSchema, 
 		}
 		queries = append(queries, s.GetSql())
 	}
-	return sqlsplit.PassThroughColumns(ctx, p.sqlEngine, queries, p.sourceTableWithPartitions(t.Columns, t.PartitionColumns))
+	names, err := sqlsplit.PassThroughColumns(ctx, p.sqlEngine, queries, p.sourceTableWithPartitions(t.Columns, t.PartitionColumns))
+
+	// An output that stores types depends on the type of an empty column too, so later numbers must restart the job.
+	sink := p.spec.GetSink()
+	hasTypedFormat := formats.Lookup(sink.GetFormat()).SchemaSource == formats.StoredSchema
+	isTypedFolder := sink.GetFiles() != nil && (hasTypedFormat || jobspec.OutputTableFormat(sink) != pb.Format_FORMAT_UNSPECIFIED)
+	storesTypes := isTypedFolder || sink.GetPostgres() != nil || jobspec.WantsParquetRowGroups(sink)
+	if storesTypes && protocol.CanRestartWithWiderTypes(p.spec) {
+		names = slices.DeleteFunc(names, func(name string) bool { return format.FindColumn(t.Columns, name).GetEmpty() })
+	}
+	return names, err
 }
 
 // inferSchema infers the format of a listing of the input, and writes the result to files, which becomes in.scanPlan.

@@ -488,7 +488,6 @@ func (p *planner) planFiniteJob(ctx context.Context) error {
 	if err := b.assignScanFragments(ctx); err != nil {
 		return err
 	}
-	b.warnOfUntypedColumns(ctx)
 	b.markPipelinedStages()
 
 	if isRepeated, err := p.skipRepeatedAppend(ctx); isRepeated || err != nil {

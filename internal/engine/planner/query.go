@@ -63,7 +63,6 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 	}
 	split = b.withFieldMetadata(ctx, split)
 	b.trackJoinReordering(split.Traits)
-	b.mayAddRows = b.mayAddRows || split.Kind != sqlsplit.PerBatch || split.ReadsBatchTable
 
 	if err := b.checkQueryReadsNoLostIndex(ctx, query, split); err != nil {
 		return err

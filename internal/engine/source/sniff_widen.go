@@ -60,6 +60,9 @@ func (w *WideningCollector) requiredType(m textreader.TypeMismatch) string {
 		return c.Type
 	case !c.IsTypeInferred || !utf8.ValidString(m.Value):
 		return ""
+	// If only text can hold the nanoseconds, a query that computes with the column would treat it differently.
+	case m.HasNanoseconds() && m.WiderType != "TIMESTAMP_NS" && !slices.Contains(w.Plan.GetPassedOn(), c.Name):
+		return ""
 	// Accept a wider type that turns no further part of the column into JSON, such as DOUBLE for BIGINT.
 	case m.WiderType != "" && strings.Count(m.WiderType, "JSON") == strings.Count(c.Type, "JSON"):
 		return m.WiderType

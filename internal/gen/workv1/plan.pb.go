@@ -1470,9 +1470,11 @@ type Column struct {
 	OfSchema bool `protobuf:"varint,430,opt,name=of_schema,json=ofSchema,proto3" json:"of_schema,omitempty"`
 	// In a bookmark, the type that the values of all runs have shown, with "NULL" for each nested field
 	// that never had a value. Empty if it equals `type`.
-	ShownType     string `protobuf:"bytes,431,opt,name=shown_type,json=shownType,proto3" json:"shown_type,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ShownType string `protobuf:"bytes,431,opt,name=shown_type,json=shownType,proto3" json:"shown_type,omitempty"`
+	// A time with digits beyond microseconds doesn't fit the guessed type. Otherwise, these digits are dropped with a note.
+	RefusesNanoseconds bool `protobuf:"varint,437,opt,name=refuses_nanoseconds,json=refusesNanoseconds,proto3" json:"refuses_nanoseconds,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Column) Reset() {
@@ -1608,6 +1610,13 @@ func (x *Column) GetShownType() string {
 		return x.ShownType
 	}
 	return ""
+}
+
+func (x *Column) GetRefusesNanoseconds() bool {
+	if x != nil {
+		return x.RefusesNanoseconds
+	}
+	return false
 }
 
 // Form is the part of an Arrow field that DuckDB's types lack.
@@ -6491,7 +6500,9 @@ type ExistingFiles struct {
 	// The files are CSV, and their first line, which gave the names of `columns`, seems to be a record.
 	Headerless bool `protobuf:"varint,4,opt,name=headerless,proto3" json:"headerless,omitempty"`
 	// A hash of the columns and the dialect. It shows the commit whether they have changed.
-	Digest        []byte `protobuf:"bytes,5,opt,name=digest,proto3" json:"digest,omitempty"`
+	Digest []byte `protobuf:"bytes,5,opt,name=digest,proto3" json:"digest,omitempty"`
+	// The text columns and nested fields that have no values, as paths in lower case. They refuse numbers and times.
+	EmptyText     []string `protobuf:"bytes,6,rep,name=empty_text,json=emptyText,proto3" json:"empty_text,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6557,6 +6568,13 @@ func (x *ExistingFiles) GetHeaderless() bool {
 func (x *ExistingFiles) GetDigest() []byte {
 	if x != nil {
 		return x.Digest
+	}
+	return nil
+}
+
+func (x *ExistingFiles) GetEmptyText() []string {
+	if x != nil {
+		return x.EmptyText
 	}
 	return nil
 }
@@ -6647,7 +6665,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04unit\x18\x05 \x01(\x0e2\x16.millrace.work.v1.UnitR\x04unit\x12\x16\n" +
 	"\x06layout\x18\x06 \x01(\fR\x06layout\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xdd\x03\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\x8f\x04\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x1b\n" +
@@ -6667,7 +6685,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04form\x18\x16 \x01(\v2\x16.millrace.work.v1.FormR\x04form\x12\x1c\n" +
 	"\tof_schema\x18\xae\x03 \x01(\bR\bofSchema\x12\x1e\n" +
 	"\n" +
-	"shown_type\x18\xaf\x03 \x01(\tR\tshownTypeB\t\n" +
+	"shown_type\x18\xaf\x03 \x01(\tR\tshownType\x120\n" +
+	"\x13refuses_nanoseconds\x18\xb5\x03 \x01(\bR\x12refusesNanosecondsB\t\n" +
 	"\a_memberB\x0e\n" +
 	"\f_time_format\"\xfd\x01\n" +
 	"\x04Form\x12\x12\n" +
@@ -7095,7 +7114,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\bexisting\x18\b \x01(\v2\x1f.millrace.work.v1.ExistingFilesR\bexisting\x12\"\n" +
 	"\romit_if_empty\x18\t \x01(\bR\vomitIfEmpty\x124\n" +
 	"\x16refuse_untyped_columns\x18\n" +
-	" \x01(\bR\x14refuseUntypedColumns\"\xd1\x01\n" +
+	" \x01(\bR\x14refuseUntypedColumns\"\xf0\x01\n" +
 	"\rExistingFiles\x122\n" +
 	"\acolumns\x18\x01 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x128\n" +
 	"\n" +
@@ -7105,7 +7124,9 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"headerless\x18\x04 \x01(\bR\n" +
 	"headerless\x12\x16\n" +
-	"\x06digest\x18\x05 \x01(\fR\x06digest*M\n" +
+	"\x06digest\x18\x05 \x01(\fR\x06digest\x12\x1d\n" +
+	"\n" +
+	"empty_text\x18\x06 \x03(\tR\temptyText*M\n" +
 	"\x04Unit\x12\x14\n" +
 	"\x10UNIT_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +

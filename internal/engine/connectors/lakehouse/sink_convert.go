@@ -157,6 +157,10 @@ func (rc *recordConverter) typeMismatchError(i int, detail string) error {
 
 // convertBatch converts a batch. The caller releases the result.
 func (rc *recordConverter) convertBatch(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
+	if err := format.CheckFitsEmptyText(batch, rc.table.job.GetPlan().GetFileEncoding().GetExisting().GetEmptyText()); err != nil {
+		return nil, err
+	}
+
 	inferredFields := inferFieldsFromValues(batch)
 	isAdapted := rc.inputSchema != nil && format.SameSchema(rc.inputSchema, batch.Schema()) &&
 		slices.EqualFunc(rc.inferredFields, inferredFields, arrow.Field.Equal)
@@ -172,7 +176,6 @@ func (rc *recordConverter) convertBatch(batch arrow.RecordBatch) (_ arrow.Record
 			columns[i], err = format.ConvertToSimpleType(array.NewNull(int(batch.NumRows())), arrow.Field{Type: arrow.Null}, field)
 		} else {
 			columns[i], err = format.ConvertToSimpleType(batch.Column(at), rc.inputSchema.Field(at), field)
-			format.WarnNumbersBecomeText(field.Name, batch.Column(at), field, rc.emitNote)
 		}
 		if err != nil {
 			return nil, rc.typeMismatchError(i, " ("+err.Error()+")")

@@ -40,7 +40,7 @@ func TestTableSink_WritesToRealServer(t *testing.T) {
 		"hostile_names": testQuotesHostileNames, "conversions": testDetectsLossyCasts, "spellings": testMatchesNamesIgnoringCase, "restart": testRestartGetsNewStagingTable, "repairs": testRetryAddsOrReplacesRows,
 		"changed_tables": testBookmarkDetectsTableChanges, "stopped_bookmarks": testRejectsStaleBookmarkCommits, "promoted_fields": testWidensPromotedFields,
 		"null_key_note": testWarnsOnceOfNullKey, "new_columns": testAddsColumnsOnlyToOwnTable, "quoted_names": testWritesQuotedNames, "slow_writes": testExplainsStatementTimeout,
-		"deletes": testDeletesMatchModel, "rows_of_many_sizes": testLastRowPerKeyWins,
+		"deletes": testDeletesMatchModel, "empty_text": testRefusesNumbersInEmptyText, "rows_of_many_sizes": testLastRowPerKeyWins,
 		"wrong_deletes": testRejectsInvalidDeletes, "frozen_driver": testFencesFrozenDriver, "steady_catalog": testReusesTempTable, "without_tls": testPlaintextRequiresOptIn,
 		"write_only_rows": testWriteOnlyHidesStoredRows, "write_only_errors": testWriteOnlyRedactsErrors, "write_only_connection": testWriteOnlyConnDropsDetails,
 		"pooler_keeps_nothing": testLeavesNoStateInPooler, "pooler_changes_connections": testSurvivesPoolerReconnects,

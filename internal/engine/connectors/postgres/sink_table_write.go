@@ -37,6 +37,8 @@ type stagingWriter struct {
 	columns    []column     // the columns of the first batch
 	buffer     *copyBuffer  // the rows that have not been sent yet
 
+	checkedTextColumns []column // see checkFitsEmptyText
+
 	rowCount, byteCount int64
 	notifyUser          func(*pb.Note)
 }
@@ -66,6 +68,10 @@ func (w *stagingWriter) WriteRecords(batch arrow.RecordBatch) error {
 		}
 	} else if !slices.Equal(columns, w.columns) {
 		return processor.Fatal("the result's columns differ between its batches: declare them (--columns)")
+	}
+
+	if err := w.checkFitsEmptyText(batch); err != nil {
+		return err
 	}
 
 	// Warn about NULL keys only if the job reads a topic. In other jobs, a NULL key is probably just a GROUP BY

@@ -2,9 +2,9 @@ package textreader
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/binary"
 	"math"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -78,7 +78,8 @@ func (b *columnBuilder) hasZoneMismatch(parsed parsedTime) bool {
 }
 
 // appendTimeInUnit subtracts a time's UTC offset, and appends the result in the given unit. As in DuckDB, a type in
-// microseconds drops any finer digits. A type with a coarser unit refuses a value that has finer digits.
+// microseconds drops any finer digits, unless Column.RefusesNanoseconds is set. A type with a coarser unit refuses a
+// value that has finer digits.
 func (b *columnBuilder) appendTimeInUnit(parsed parsedTime, unit arrow.TimeUnit) bool {
 	seconds := parsed.wallSeconds - int64(parsed.utcOffsetSeconds)
 	nanos := int64(parsed.nanos)
@@ -86,7 +87,7 @@ func (b *columnBuilder) appendTimeInUnit(parsed parsedTime, unit arrow.TimeUnit)
 	switch {
 	case parsed.infinitySign != 0:
 		ticks = int64(parsed.infinitySign) * math.MaxInt64
-	case unit == arrow.Microsecond:
+	case unit == arrow.Microsecond && (nanos%1e3 == 0 || !b.column.RefusesNanoseconds):
 		ticks = seconds*1e6 + nanos/1e3
 		if nanos%1e3 != 0 {
 			b.hasDroppedNanos = true
@@ -104,17 +105,51 @@ func (b *columnBuilder) appendTimeInUnit(parsed parsedTime, unit arrow.TimeUnit)
 	return true
 }
 
-// takeDroppedNanos checks whether the builder or any of its children has dropped nanoseconds since the last call.
-// It returns the type of the builder that did, or "" if none did.
-func (b *columnBuilder) takeDroppedNanos() (typ string) {
-	if b.hasDroppedNanos {
-		typ = b.sqlType
-		b.hasDroppedNanos = false
-	}
+// takeDroppedNanos reports whether the builder or any of its children has dropped nanoseconds since the last call.
+func (b *columnBuilder) takeDroppedNanos() bool {
+	hasDropped := b.hasDroppedNanos
+	b.hasDroppedNanos = false
 	for _, child := range b.children {
-		typ = cmp.Or(typ, child.takeDroppedNanos())
+		hasDropped = child.takeDroppedNanos() || hasDropped
 	}
-	return typ
+	return hasDropped
+}
+
+// HasNanoseconds reports whether the value is a time that doesn't fit because it has digits beyond microseconds.
+func (m TypeMismatch) HasNanoseconds() bool {
+	return m.Column.refusesNanosecondsIn(m.ExpectedType, []byte(m.Value))
+}
+
+// TypeWithNanoseconds returns the column's type with nanoseconds in each field that has the value's type.
+func (m TypeMismatch) TypeWithNanoseconds() string {
+	return TransformLeafTypes(m.Column.Type, func(leaf string) string {
+		switch {
+		case leaf != m.ExpectedType:
+			return leaf
+		case leaf == "TIME":
+			return "TIME_NS"
+		}
+		return "TIMESTAMP_NS"
+	})
+}
+
+// typeForNanoseconds returns the type that the builder's values would have if the sample had contained nanoseconds.
+func (b *columnBuilder) typeForNanoseconds() string {
+	if b.options.Format == CSV && (b.sqlType == "DATE" || b.sqlType == "TIMESTAMP") {
+		return "TIMESTAMP_NS"
+	}
+	return "VARCHAR"
+}
+
+// refusesNanosecondsIn reports whether a value for a field of the given type is a time whose nanoseconds don't fit.
+func (c *Column) refusesNanosecondsIn(typ string, value []byte) bool {
+	value = bytes.TrimSpace(value)
+	parsed, ok := parseDateOrTimestamp(value, c.TimeFormat)
+	if typ == "TIME" {
+		parsed, ok = parseTimeOfDay(value, c.TimeFormat)
+	}
+	isTimeType := slices.Contains([]string{"DATE", "TIME", "TIMESTAMP", TimestampTZ}, typ)
+	return c.RefusesNanoseconds && isTimeType && ok && parsed.nanos%1e3 != 0
 }
 
 // parseDateOrTimestamp reads a date or a timestamp in a Column's TimeFormat.

@@ -46,6 +46,10 @@ type Column struct {
 	// IsTypeFromSchema means that the type comes from a schema, and that a later version of the schema may widen it. A
 	// number is then refused if the type would round it.
 	IsTypeFromSchema bool
+	// RefusesNanoseconds means that a time is refused if its type would drop digits beyond microseconds.
+	RefusesNanoseconds bool
+	// HasNanoseconds is set by the detection of CSV if a sampled time has such digits. In JSON, such a time is a string.
+	HasNanoseconds bool
 	// IsEmptyInSample means that the column is VARCHAR only because the sample had no values for it. A number in such a
 	// column is refused, because queries would compare it as text.
 	IsEmptyInSample bool
@@ -159,9 +163,8 @@ type Batch struct {
 	arrow.RecordBatch
 	// BadRecords lists the bad records, in the order of the text.
 	BadRecords []BadRecord
-	// ColumnsWithDroppedNanos lists the undeclared columns in which a time lost digits beyond microseconds. The Type of
-	// each entry is the type of that time.
-	ColumnsWithDroppedNanos []Column
+	// ColumnsWithDroppedNanos names the undeclared columns in which a time lost digits beyond microseconds.
+	ColumnsWithDroppedNanos []string
 	// DroppedSurplusFields is true if a lenient dialect dropped a record's surplus fields, and at least one of them had
 	// a value.
 	DroppedSurplusFields bool
@@ -329,8 +332,8 @@ func (d *Decoder) TakeBatch() *Batch {
 
 	columns := make([]arrow.Array, len(d.builders))
 	for i, b := range d.builders {
-		if typ := b.takeDroppedNanos(); typ != "" && (b.column.IsTypeInferred || b.column.IsTypeFromSchema) {
-			batch.ColumnsWithDroppedNanos = append(batch.ColumnsWithDroppedNanos, Column{Name: b.column.Name, Type: typ})
+		if b.takeDroppedNanos() && (b.column.IsTypeInferred || b.column.IsTypeFromSchema) {
+			batch.ColumnsWithDroppedNanos = append(batch.ColumnsWithDroppedNanos, b.column.Name)
 		}
 		data := b.finish()
 		columns[i] = array.MakeFromData(data)

@@ -166,6 +166,7 @@ func (det *CSVDetection) Columns() []Column {
 		c := &columns[i]
 		*c = Column{Name: name, SourceKey: name, IsTypeInferred: true, IsEmptyInSample: !g.hasUnambiguousValue, Ambiguity: g.ambiguity()}
 		c.Type, c.TimeFormat = g.bestType()
+		c.HasNanoseconds = g.hasNanoseconds
 		order.chooseColumnFormat(g, c)
 
 		if c.Type == "DOUBLE" && c.Ambiguity.Evidence == "" {

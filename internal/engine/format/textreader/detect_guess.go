@@ -123,7 +123,7 @@ func (g *typeGuess) addValue(value []byte) {
 	}
 	if candidates >= typeTime { // some date or time type remains
 		fits |= g.rules.candidateTimeTypes(value, candidates)
-		g.hasNanoseconds = g.hasNanoseconds || fits&dateOrTimestampTypes != 0 && hasNanoseconds(value)
+		g.hasNanoseconds = g.hasNanoseconds || fits >= typeTime && hasNanoseconds(value)
 	}
 
 	if fits >= firstTimeFormatBit && (g.exampleDate == "" || dayEqualsMonth([]byte(g.exampleDate))) {
@@ -402,6 +402,8 @@ func (b *columnBuilder) widerTypeFor(value []byte) string {
 		switch {
 		case ok && b.hasZoneMismatch(m):
 			return "VARCHAR"
+		case b.column.refusesNanosecondsIn(b.sqlType, value):
+			return b.typeForNanoseconds()
 		case ok && !m.hasZone && (b.sqlType == "DATE" || b.sqlType == "TIMESTAMP_S" || b.sqlType == "TIMESTAMP_MS"):
 			return "TIMESTAMP"
 		}

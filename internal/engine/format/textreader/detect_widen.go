@@ -34,6 +34,8 @@ func WidenTypes(a, b string) string {
 		return "JSON"
 	case a == "VARCHAR" || b == "VARCHAR":
 		return "VARCHAR"
+	case a == "TIMESTAMP_NS" && mayWiden(b, "TIMESTAMP"), b == "TIMESTAMP_NS" && mayWiden(a, "TIMESTAMP"):
+		return "TIMESTAMP_NS"
 	}
 
 	for _, t := range wideningOrder {

@@ -63,6 +63,7 @@ func (in *Input) inferColumns(ctx context.Context) (err error) {
 	if err := cmp.Or(overrideErr, allTextErr); err != nil {
 		return err
 	}
+	in.protectNanoseconds()
 	// The placeholder isn't needed if the job has declared columns.
 	if len(in.plan.Columns) > 1 && in.Source.GetTypes() != "" {
 		in.plan.Columns = slices.DeleteFunc(in.plan.Columns, func(c *workpb.Column) bool { return c == in.placeholderColumn })

@@ -108,7 +108,7 @@ func (in *Input) mergeLastRunType(c, earlier *workpb.Column) {
 		if c.GetTimeFormat() == earlier.GetTimeFormat() {
 			c.OrderGuessed = c.GetOrderGuessed() && earlier.GetOrderGuessed()
 		}
-		c.Type = textreader.UnifyTypes(earlier.GetType(), c.GetType())
+		c.Type = in.unifyWithLastRun(c, earlier)
 		if c.GetType() == "VARCHAR" {
 			c.TimeFormat = nil
 			c.OrderGuessed = false

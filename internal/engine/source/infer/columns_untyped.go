@@ -2,71 +2,15 @@ package infer
 
 import (
 	"cmp"
-	"maps"
 	"slices"
 
-	"github.com/millrace/millrace/internal/base/sqltype"
-	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A column or nested field that has only NULLs in the first run of an incremental job is read as VARCHAR, and the
-// output then keeps that type even if numbers arrive later. This file finds such fields, so that the user can be
-// advised to declare their type. For that, it tracks a column's observed type: the type that the values of all runs
-// support, in which a field that never had a value is textreader.NullOnlyType.
-
-// UntypedFields describes the fields of a column that an incremental job reads as text only because they had no values
-// when they first appeared. Each field is named by its path, such as user.age.
-type UntypedFields struct {
-	// EmptyPaths are the fields that have no values, and are new to the output.
-	EmptyPaths []string
-	// NumericPaths are the nested fields that have numbers now, and have never held real text.
-	NumericPaths []string
-	// SuggestedType is the column's type with a number type for the fields without values.
-	SuggestedType string
-}
-
-// FindUntypedFields examines a result column that has the name and the guessed type of an input column. The argument
-// stored lists the output's existing columns. If it is empty, the input columns of earlier runs count as stored.
-func (in *Input) FindUntypedFields(c *workpb.Column, stored []*workpb.Column) (u UntypedFields) {
-	name := c.GetName()
-	input := format.FindColumn(in.columns, name)
-	if in.detectedColumns[input] == nil || !in.IsTypeGuessed(c) {
-		return u
-	}
-
-	earlier := format.FindColumn(in.LastRunSchema.GetColumns(), name)
-	observedType := in.mergeObservedType(input, earlier)
-	if in.IsEmptyInSample(c) && (earlier == nil || earlier.GetEmpty()) {
-		observedType = textreader.NullOnlyType
-	}
-	if len(stored) > 0 {
-		earlier = format.FindColumn(stored, name)
-	}
-
-	readAs := leafTypesByPath(name, c.GetType())
-	storedAs := leafTypesByPath(name, earlier.GetType())
-	seenThisRun := leafTypesByPath(name, in.detectedColumns[input].Type)
-	seenInAnyRun := leafTypesByPath(name, observedType)
-	for _, path := range slices.Sorted(maps.Keys(seenInAnyRun)) {
-		switch {
-		case readAs[path] != "VARCHAR":
-		case seenInAnyRun[path] == textreader.NullOnlyType && storedAs[path] == "":
-			u.EmptyPaths = append(u.EmptyPaths, path)
-		case sqltype.IsNumber(seenInAnyRun[path]) && sqltype.IsNumber(seenThisRun[path]):
-			u.NumericPaths = append(u.NumericPaths, path)
-		}
-	}
-
-	u.SuggestedType = textreader.TransformLeafTypes(observedType, func(leaf string) string {
-		if leaf == textreader.NullOnlyType {
-			return "DOUBLE"
-		}
-		return leaf
-	})
-	return u
-}
+// A nested field that has only NULLs is read as VARCHAR, but that type must not outlast its first values in an
+// incremental job. This file therefore tracks a column's observed type: the type that the values of all runs support,
+// in which a field that never had a value is textreader.NullOnlyType.
 
 // mergeObservedType combines the observed type of a nested column in this run with that of earlier runs. The result is
 // saved as Column.ShownType, and is "" if it equals the column's type. The argument earlier is nil for a new column.
@@ -86,21 +30,35 @@ func (in *Input) mergeObservedType(current, earlier *workpb.Column) string {
 	return observedType
 }
 
-// leafTypesByPath returns the scalar types within a type, by their paths. The elements of a list and the values of a
-// map have the path of that list or map.
-func leafTypesByPath(path, typ string) map[string]string {
+// unifyWithLastRun returns a type that holds the values of this run and of earlier runs. A nested field that has had no
+// values on one side takes the type of the other side.
+func (in *Input) unifyWithLastRun(current, earlier *workpb.Column) string {
+	unified := textreader.UnifyTypes(
+		withNullLeaves(earlier.GetType(), earlier.GetShownType()),
+		withNullLeaves(current.GetType(), in.detectedColumns[current].TypeWithNullLeaves))
+	return textreader.TransformLeafTypes(unified, func(leaf string) string {
+		if leaf == textreader.NullOnlyType {
+			return "VARCHAR"
+		}
+		return leaf
+	})
+}
+
+// withNullLeaves returns typ with textreader.NullOnlyType for each text field that has this type in `observed`.
+func withNullLeaves(typ, observed string) string {
+	if typ == "VARCHAR" && observed == textreader.NullOnlyType {
+		return observed
+	}
 	nested := textreader.ParseNestedType(typ)
-	if nested.Kind == "" {
-		return map[string]string{path: typ}
+	seen := textreader.ParseNestedType(observed)
+	if nested.Kind == "" || nested.Kind != seen.Kind || nested.Kind == "MAP" {
+		return typ
 	}
 
-	leaves := map[string]string{}
-	for i, part := range nested.ChildTypes {
-		inner := path
-		if nested.Kind == "STRUCT" {
-			inner += "." + nested.FieldName(i)
+	for i, prefix := range nested.FieldNamePrefixes {
+		if at := slices.Index(seen.FieldNamePrefixes, prefix); at >= 0 {
+			nested.ChildTypes[i] = withNullLeaves(nested.ChildTypes[i], seen.ChildTypes[at])
 		}
-		maps.Copy(leaves, leafTypesByPath(inner, part))
 	}
-	return leaves
+	return nested.String()
 }

@@ -145,9 +145,6 @@ func (in *Input) inferCSVSchema(ctx context.Context) error {
 		return err
 	}
 
-	hasSeveralLines := func(s fileSample) bool { return bytes.ContainsAny(bytes.TrimRight(s.Text, "\r\n"), "\r\n") }
-	in.hasOnlyHeaders = in.isFullySampled && inferrer.detectedTable.Header && !slices.ContainsFunc(fileSamples, hasSeveralLines)
-
 	in.setDetectedColumns(inferrer.detectedTable.Columns())
 	if len(in.plan.Columns) == 0 {
 		in.setPlaceholderColumn()

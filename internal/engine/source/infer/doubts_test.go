@@ -115,7 +115,6 @@ func TestInferSchema_WarnsAboutAmbiguousGuesses(t *testing.T) {
 		{"v\n900\n12e3\n", "", "VARCHAR for the column v, which has codes such as 12e3 (--types 'v DOUBLE' sorts and compares it as numbers)", ""},
 		{"a,b,c\n1.50,1e-05,007\n2.00,nan,12e3\n", "", "", "DOUBLE, DOUBLE, VARCHAR"},
 		{"v\n0.12345678901234567890\n", "", "VARCHAR for the column v, which has more digits than a DOUBLE holds (--types 'v DOUBLE' sorts and compares it as numbers)", ""},
-		{"t\n2026-01-02 10:00:00.123456789\n", "", "TIMESTAMP for the column t, which has nanoseconds (--types 't TIMESTAMP_NS' changes that)", ""},
 		{`{"s":{"t":"2026-01-02T10:00:00Z"}} {"s":{"t":"2026-01-02T10:00:00"}}`, "",
 			"STRUCT(t VARCHAR) for the column s, which has times with and without a zone (--types 's STRUCT(t TIMESTAMPTZ)' changes that)", ""},
 	} {

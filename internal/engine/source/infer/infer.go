@@ -95,7 +95,6 @@ type Input struct {
 	sniffResult     *source.SniffResult
 	detectedColumns map[*workpb.Column]*textreader.Column // what detection has found for columns of CSV or JSON
 	isFullySampled  bool                                  // the sample covers the whole input
-	hasOnlyHeaders  bool                                  // see HasOnlyHeaders
 	hasNoFiles      bool                                  // see HasNoFiles
 	// placeholderColumn is the column that was made up for CSV or JSON files without any text. It is nil for other input.
 	placeholderColumn *workpb.Column
@@ -351,9 +350,6 @@ func (in *Input) HasNoValues() bool {
 	}
 	return in.isFullySampled
 }
-
-// HasOnlyHeaders reports whether the input is CSV in which no file has more than a header line.
-func (in *Input) HasOnlyHeaders() bool { return in.hasOnlyHeaders }
 
 // HasEmptyColumnOfType reports whether a column was guessed to have the given type because the sample has no value of
 // it.

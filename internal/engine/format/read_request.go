@@ -89,6 +89,7 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOpt
 			c.SourceKey = sourceFieldName(found)
 			c.TimeFormat = found.GetTimeFormat()
 			c.IsTypeInferred = found.GetGuessed() && found.GetType() == c.Type
+			c.RefusesNanoseconds = c.IsTypeInferred && found.GetRefusesNanoseconds()
 			c.RejectUnknownFields = slices.Contains(r.ClosedColumns, c.Name)
 			c.IsEmptyInSample = c.IsTypeInferred && found.GetEmpty() && c.Type == "VARCHAR"
 			c.IsTypeFromSchema = found.GetOfSchema() && found.GetType() == c.Type
@@ -258,6 +259,10 @@ func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 			jobspec.QuoteIdentifierIfNeeded(mismatches[0].Column.Name))
 	case errors.Is(err, textreader.ErrInvalidUTF8), mismatches != nil && !utf8.ValidString(mismatches[0].Value):
 		hint = "if the text has another encoding, name it, as in --encoding latin-1"
+	case mismatches != nil && mismatches[0].HasNanoseconds():
+		m := mismatches[0]
+		hint = fmt.Sprintf("the first records have no nanoseconds; to keep them, use --types '%s %s'",
+			jobspec.QuoteIdentifierIfNeeded(m.Column.Name), m.TypeWithNanoseconds())
 	case mismatches != nil && explainLateDoubt(mismatches[0]) != "":
 		hint = explainLateDoubt(mismatches[0])
 	case mismatches != nil && mismatches[0].Column.IsEmptyInSample:

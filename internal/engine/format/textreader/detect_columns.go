@@ -215,6 +215,7 @@ func (det *CSVDetection) Columns() []Column {
 		c := &columns[i]
 		*c = Column{Name: name, SourceKey: name, IsTypeInferred: true, IsEmptyInSample: !g.hasUnambiguousValue && g.markers == nil}
 		c.HasOnlyMarkers = !g.hasUnambiguousValue && g.markers != nil
+		c.HasNanoseconds = g.hasNanoseconds
 		switch types := g.remainingTypes(); {
 		case types&-types >= firstTimeFormatBit:
 			g.readDates(dateFormats, c)

@@ -4,12 +4,14 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"reflect"
 	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 )
 
@@ -46,7 +48,8 @@ func (x *macroExpander) expandAll(ctx context.Context, sql string) (*Query, erro
 		case err != nil:
 			return nil, err
 		case len(edits) == 0:
-			return newQuery(t, x.roundingParameters)
+			t.unmarkRedundantCasts()
+			return newQuery(t)
 		case depth == maxExpansionDepth:
 			return nil, errExpansionTooLarge
 		}
@@ -57,6 +60,26 @@ func (x *macroExpander) expandAll(ctx context.Context, sql string) (*Query, erro
 		}
 		sql = t.textWithEdits(append(edits, names...))
 	}
+}
+
+// unmarkRedundantCasts respells the cast of each macro argument that the user has already cast to the same type. DuckDB
+// merges such casts into one with the outer location, which would make the user's cast look like the macro's.
+func (t *parseTree) unmarkRedundantCasts() {
+	isMarked := func(n node) bool { return t.tokenAt(t.tokenIndexOf(n)).text == logicalplan.MacroArgumentCast }
+	text := []byte(t.text)
+	for _, n := range t.nodes {
+		if !n.hasType("OPERATOR_CAST") || !isMarked(n.node) {
+			continue
+		}
+		innermost := n.node
+		for reflect.DeepEqual(objectField(innermost, "child")["cast_type"], n.node["cast_type"]) {
+			innermost = objectField(innermost, "child")
+		}
+		if !isMarked(innermost) {
+			copy(text[t.tokenAt(t.tokenIndexOf(n.node)).startOffset:], "CAST")
+		}
+	}
+	t.text = string(text)
 }
 
 // expandOutermost returns the edits that expand the outermost macros and views. It also returns the select items
@@ -313,8 +336,11 @@ func (x *macroExpander) expandMacroCall(t *parseTree, nameToken int, overloads [
 	case 1:
 		bound, _ := fitting[0].bindArguments(arguments)
 		for i, p := range fitting[0].parameters {
-			if roundingTypePattern.MatchString(p.typ) && !integerLiteralCastPattern.MatchString(bound[i].sql) {
-				x.roundingParameters = append(x.roundingParameters, p.name+" "+p.typ)
+			// Other arguments are checked in the query's plan, once their types are known. A literal may not appear there,
+			// because DuckDB evaluates a LIMIT and the arguments of a table function while it binds the query.
+			if p.typ != "" && decimalLiteralCastPattern.MatchString(bound[i].sql) {
+				return "", t.errorAtToken(nameToken, "the macro's parameter %s has the type %s, which would round its argument: "+
+					"cast the argument explicitly, or change the parameter's type", p.name, p.typ)
 			}
 		}
 		return x.substituteArguments(fitting[0], bound)

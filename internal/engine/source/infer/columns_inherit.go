@@ -107,7 +107,7 @@ func (in *Input) mergeLastRunType(c, earlier *workpb.Column) {
 		if in.plan.GetFormat() == pb.Format_FORMAT_CSV {
 			in.followEarlierReading(c, earlier)
 		}
-		c.Type = textreader.UnifyTypes(earlier.GetType(), c.GetType())
+		c.Type = in.unifyWithLastRun(c, earlier)
 	}
 }
 

@@ -142,3 +142,11 @@ func TestDoubtfulColumns_ExistingPostgresTable(t *testing.T) {
 	w.want(w.run("", "run", "FROM input", "us.csv", "-o", url+"?table=texts"), 0, "")
 	w.want(w.run("", "run", "SELECT month FROM input WHERE sales = 20", url+"?table=texts"), 0, "month\n02/01/2026\n")
 }
+
+func TestDoubtfulColumns_SumDoesNotHideOtherUsesOfProgramOutput(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{"a.csv": "price,v\n9.5,3.9\n10.25,3.10\nN/A,3.1\n"})
+	run := func(query string) commandResult { return w.run("", "run", "--command", "cat", "--sql", query, "a.csv") }
+	w.wantDoubtError(run("SELECT max(price), sum(v) FROM input"), "price")
+	w.want(run("SELECT count(price) AS n, round(sum(v), 1) AS s FROM input"), 0, "n,s\n3,10.1\n")
+}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"slices"
 
-	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -46,66 +45,74 @@ func ResolveProgramDoubts(ctx context.Context, job *workpb.JobContext, deps Deps
 		}
 	}
 
-	var input []*workpb.Column
-	for _, c := range columns {
-		input = append(input, &workpb.Column{Name: c.Name, Type: c.Type})
+	uses, err := p.traceProgramColumns(ctx, queries, columns)
+	if err != nil {
+		return classifyError(err)
 	}
-	for i := range columns {
-		if c := &columns[i]; c.Doubt.Exists() {
-			use, err := p.traceProgramColumn(ctx, queries, input, c)
-			switch {
-			case err != nil:
-				return classifyError(err)
-			case use == sqlsplit.Computed:
-				return processor.FatalWithNote(infer.DoubtfulCastNote(c, "the program's output", ", or declare its type with --columns"))
-			case use == sqlsplit.OnlySummed:
-				c.Type = c.Readings[0].Type
-				input[i].Type = c.Type
-			}
+	for i, use := range uses {
+		switch c := &columns[i]; use {
+		case sqlsplit.Computed:
+			return processor.FatalWithNote(infer.DoubtfulCastNote(c, "the program's output", ", or declare its type with --columns"))
+		case sqlsplit.OnlySummed:
+			c.Type = c.Readings[0].Type
 		}
 	}
 	return nil
 }
 
-// traceProgramColumn follows one doubtful column of a program's output through a chain of queries.
-func (p *planner) traceProgramColumn(ctx context.Context, queries []string, input []*workpb.Column, c *textreader.Column) (sqlsplit.Use, error) {
-	use := sqlsplit.UsedAsText
-	copies := []sqlsplit.DoubtfulColumn{{Name: c.Name, Doubt: infer.ClassifyDoubt(c)}}
+// traceProgramColumns returns what a chain of queries does with each column of a program's output. It follows all
+// doubtful columns together, because a query that sums one of them can't be analyzed for the others alone.
+func (p *planner) traceProgramColumns(ctx context.Context, queries []string, columns []textreader.Column) ([]sqlsplit.Use, error) {
+	var input []*workpb.Column
+	var copies []sqlsplit.DoubtfulColumn
+	var origins []int // for each of the copies, its index in columns
+	for i, c := range columns {
+		input = append(input, &workpb.Column{Name: c.Name, Type: c.Type})
+		if c.Doubt.Exists() {
+			copies = append(copies, sqlsplit.DoubtfulColumn{Name: c.Name, Doubt: infer.ClassifyDoubt(&c)})
+			origins = append(origins, i)
+		}
+	}
+
+	uses := make([]sqlsplit.Use, len(columns))
+	record := func(indexes []int, use sqlsplit.Use) {
+		for _, i := range indexes {
+			uses[origins[i]] = max(uses[origins[i]], use)
+		}
+	}
 	for _, query := range queries {
 		trace, err := sqlsplit.TraceDoubts(ctx, p.sqlEngine, query, p.queryInputTable(input), nil, copies)
-		if err != nil || len(trace.Computed) > 0 {
-			return sqlsplit.Computed, err
+		if err != nil {
+			return nil, err
 		}
-		if trace.Query != query {
-			use = sqlsplit.OnlySummed
-		}
+		record(trace.Computed, sqlsplit.Computed)
+		record(trace.Summed, sqlsplit.OnlySummed)
 
 		// If the query is invalid for another reason, its own step reports that.
 		split, err := sqlsplit.Split(ctx, p.sqlEngine, trace.Query, p.queryInputTable(input))
-		switch {
-		case err != nil:
-			return use, ctx.Err()
-		case len(trace.Suspected) > 0:
-			return sqlsplit.Computed, nil
+		if err != nil {
+			return uses, ctx.Err()
 		}
+		record(trace.Suspected, sqlsplit.Computed)
 
+		earlierCopies, earlierOrigins := copies, origins
+		copies, origins = nil, nil
 		input = split.ResultColumns
-		copies = nil
-		for name := range trace.CopiesByResult {
-			if format.FindColumn(input, name) != nil {
-				copies = append(copies, sqlsplit.DoubtfulColumn{Name: name, Doubt: infer.ClassifyDoubt(c)})
+		for name, indexes := range trace.CopiesByResult {
+			for _, i := range indexes {
+				copies = append(copies, sqlsplit.DoubtfulColumn{Name: name, Doubt: earlierCopies[i].Doubt})
+				origins = append(origins, earlierOrigins[i])
 			}
-		}
-		if len(copies) == 0 {
-			break
 		}
 	}
 
 	// A column can't be a number for a sum, and keep its text for the result.
-	if use == sqlsplit.OnlySummed && len(copies) > 0 {
-		return sqlsplit.Computed, nil
+	for _, i := range origins {
+		if uses[i] == sqlsplit.OnlySummed {
+			uses[i] = sqlsplit.Computed
+		}
 	}
-	return use, nil
+	return uses, nil
 }
 
 // tablesOfSteps returns the tables that the steps of a plan read, each once.

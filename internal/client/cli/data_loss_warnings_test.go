@@ -34,15 +34,6 @@ func TestWarnings_ReportSurplusCSVFields(t *testing.T) {
 	w.runAndWantNoNote(run+"empty.csv --csv-comment '#'", note.SurplusFields)
 }
 
-func TestWarnings_ReportRepeatedHeader(t *testing.T) {
-	skipWithoutSQL(t)
-	const rows = "k,v\n1,7\n2,8\n"
-	w := newWorkspace(t, map[string]string{"joined.csv": rows + rows, "a.csv": rows, "b.csv": rows})
-	const run = "run 'SELECT count(*) FROM input' "
-	w.runAndWantNotes(w.splitArgs(run+"joined.csv"), note.RepeatedHeader)
-	w.runAndWantNoNote(run+"a.csv b.csv", note.RepeatedHeader)
-}
-
 func TestWarnings_ReportRepeatedInputFile(t *testing.T) {
 	w := newWorkspace(t, map[string]string{"a.txt": "a\n", "b.txt": "b\n"})
 	if n := w.runAndWantNotes(w.splitArgs("run --command cat a.txt b.txt a.txt"), note.RepeatedFiles); n.GetValues()["file"] != "a.txt" {

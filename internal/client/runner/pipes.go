@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/placeholder"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
@@ -306,7 +307,7 @@ func (r *jobRun) inlineStdin(ctx context.Context) error {
 	}
 
 	if !source.FirstStepKeepsOwnBytes(r.spec) {
-		data = bom.Trim(data)
+		data = textreader.WithLineFeeds(bom.Trim(data))
 	}
 	s.Files = nil
 	s.Stdin = false

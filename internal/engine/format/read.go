@@ -97,9 +97,6 @@ func (r ReadRequest) warnAboutAlteredRows(batch *textreader.Batch) {
 	if batch.DroppedSurplusFields {
 		r.OnNote(note.SurplusFields.New())
 	}
-	for _, file := range batch.FilesWithRepeatedHeader {
-		r.OnNote(note.RepeatedHeader.New("file", cmp.Or(file, "the input")))
-	}
 	for _, c := range batch.ColumnsWithDroppedNanos {
 		r.OnNote(note.DroppedNanoseconds.New("type", c.Type, "column", jobspec.QuoteIdentifierIfNeeded(protocol.Truncate(c.Name, maxNameBytesInNote))))
 	}

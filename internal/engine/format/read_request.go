@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode"
 	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -205,6 +206,7 @@ func InputDialect(in processor.Input) (*textreader.Dialect, error) {
 		d.LinesEndInCR = c.GetNewLine() == "\r"
 		d.SkipLines = int(c.GetSkip())
 		d.Header = c.GetHeader()
+		d.IsHeaderProven = d.Header && (in.IsCSVHeaderProven || slices.ContainsFunc(in.Columns, isNameOfOtherType))
 		d.Lenient = c != nil && c.Strict != nil && !c.GetStrict()
 		d.NullPadding = c.GetNullPadding()
 		d.NullValues = c.GetNulls()
@@ -225,6 +227,13 @@ func InputDialect(in processor.Input) (*textreader.Dialect, error) {
 		}
 	}
 	return d, nil
+}
+
+// isNameOfOtherType reports whether a column's name can't be one of its values. The type may be declared or come from
+// an earlier run, so this can be true even if the sample proves nothing.
+func isNameOfOtherType(c *workpb.Column) bool {
+	first, _ := utf8.DecodeRuneInString(c.GetName())
+	return cmp.Or(c.GetType(), "VARCHAR") != "VARCHAR" && unicode.IsLetter(first) && !textreader.LooksLikeNull(c.GetName())
 }
 
 func firstByte(s string) byte {
@@ -298,6 +307,10 @@ func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 
 	case errors.Is(err, textreader.ErrNotOneRecord):
 		hint = "--format lines reads each message as one text"
+	case errors.Is(err, textreader.ErrRepeatedHeader):
+		hint = "pass the original files separately, or remove such lines; if the first line is a record too, use --csv-header=false"
+	case errors.Is(err, textreader.ErrRepeatedPreamble):
+		hint = "pass the original files separately, or remove the repeated lines"
 	case errors.Is(err, textreader.ErrAmbiguousComment):
 		hint = "--csv-comment '#' skips such lines, and --csv-comment '' reads them"
 	case errors.Is(err, textreader.ErrStrayQuote):

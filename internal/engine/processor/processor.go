@@ -71,6 +71,8 @@ type Input struct {
 	// Csv is the CSV dialect, with every option set. For JSON input, it holds the date formats. It is nil if the
 	// input is a program's output.
 	Csv *pb.Csv
+	// IsCSVHeaderProven corresponds to HeaderProven in workpb.Plan.
+	IsCSVHeaderProven bool
 	// Columns lists the columns of the records, if they are known. The types have DuckDB's names.
 	Columns []*workpb.Column
 	// IsRecordPerFile means that each part is one file, and has one record that describes the file.

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -58,6 +59,11 @@ func (r *Reader) openByRecordNumbers(ctx context.Context, s *workpb.Split) (_ io
 	in, err := decodeFile(countCompressedBytes(ctx, content), r.source, f)
 	if err != nil {
 		return nil, err
+	}
+	if f.GetNumbered() && !r.keepsLineEnds {
+		if in, err = textreader.NewLineFeedReader(in, r.dialect.MaxRecordBytes); err != nil {
+			return nil, err
+		}
 	}
 	start, head, err := r.readUntilFirstRecord(f, in, make([]byte, 4<<10))
 	if err != nil {

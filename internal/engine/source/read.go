@@ -31,6 +31,7 @@ type Reader struct {
 	csvHeaders         []*workpb.Header
 	isOneRecordPerFile bool // see WithOneRecordPerFile
 	includesHeader     bool // opened text includes the byte order mark, the preamble and the header
+	keepsLineEnds      bool // carriage returns are not converted, because the text may be CSV
 	source             *pb.Source
 	lakeTable          lakeTable
 	options            Options
@@ -44,6 +45,7 @@ func NewReader(src *pb.Source, plan *workpb.Plan, o Options) *Reader {
 	r.input = processor.Input{
 		Format:             cmp.Or(plan.GetFormat(), pb.Format_FORMAT_LINES),
 		Csv:                plan.GetCsv(),
+		IsCSVHeaderProven:  plan.GetHeaderProven(),
 		Columns:            plan.GetColumns(),
 		IsJSONDocuments:    plan.GetDocuments(),
 		HasMixedSchemas:    plan.GetMixed(),
@@ -61,6 +63,7 @@ func NewReader(src *pb.Source, plan *workpb.Plan, o Options) *Reader {
 		r.input.IgnoresBadRecord = func(bad *processor.BadRecord) bool { return !(&WideningCollector{Plan: plan}).TryWidenFor(bad) }
 	}
 
+	r.keepsLineEnds = plan.GetFormat() == pb.Format_FORMAT_CSV
 	r.expectedCSVHeader = plan.GetAssumedHeader().GetNames()
 	r.dialect, r.dialectErr = format.InputDialect(r.input)
 	return r

@@ -109,7 +109,12 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 		}
 	}
 
-	for _, f := range fragments {
+	for i, f := range fragments {
+		// The reader converts the line ends of a numbered file, which it reads from the start.
+		if s.fileTraits[i].endsLinesInCR && s.Format != pb.Format_FORMAT_CSV {
+			f.Numbered = true
+			f.Whole = true
+		}
 		// An archive member with a checksum must stay whole, because only a sequential read can verify the
 		// checksum.
 		hasChecksum := f.Member != nil && f.Member.Crc32 != nil
@@ -159,6 +164,7 @@ type fileTraits struct {
 	firstLine          string    // see SniffResult.CSVFirstLines
 	hasSeekableBlocks  bool      // see format.Codec.IsSplittable
 	isJSONDocument     bool      // see SniffResult.HasJSONDocuments
+	endsLinesInCR      bool      // see textreader.EndsLinesInCR; false for a file that is named as CSV
 	unparsableErr      error     // see SniffResult.UnparsableErr
 	unsupportedArchive *UnsupportedArchive
 
@@ -224,11 +230,20 @@ func (s *sniffer) sniffFile(i int) error {
 		}
 	}
 
+	return s.sniffText(f, t, head, i < MaxSampledFiles)
+}
+
+// sniffText completes a file's traits from its first bytes, which are UTF-8 if the file is text.
+func (s *sniffer) sniffText(f *workpb.Fragment, t *fileTraits, head []byte, isSampled bool) (err error) {
+	if t.endsLinesInCR, err = s.detectCarriageReturns(f, t, head); err != nil {
+		return err
+	}
+
 	if t.format == pb.Format_FORMAT_UNSPECIFIED {
 		if err := s.guessFormatFromContent(f, t, head); err != nil {
 			return err
 		}
-	} else if namedLines := t.format == pb.Format_FORMAT_LINES && s.Format != t.format; namedLines && i < MaxSampledFiles {
+	} else if namedLines := t.format == pb.Format_FORMAT_LINES && s.Format != t.format; namedLines && isSampled {
 		t.suggestedFormat = suggestFormatForLines(head)
 	}
 
@@ -242,11 +257,41 @@ func (s *sniffer) sniffFile(i int) error {
 	if t.format == pb.Format_FORMAT_JSON {
 		head, err = s.extendJSONPrefix(f, head)
 	}
+	if t.endsLinesInCR {
+		head = textreader.WithLineFeeds(head)
+	}
 	t.setFromTextPrefix(head)
 	if t.isJSONDocument {
 		s.hasSeenJSONDocument.Store(true)
 	}
 	return err
+}
+
+// detectCarriageReturns reports whether a file's lines end in carriage returns that the reader must convert. It reads
+// beyond head only if head has no line feed.
+func (s *sniffer) detectCarriageReturns(f *workpb.Fragment, t *fileTraits, head []byte) (bool, error) {
+	mayBeLines := t.format == pb.Format_FORMAT_UNSPECIFIED || t.format == pb.Format_FORMAT_LINES
+	// JSON with a long first line is read as documents, in which line ends don't matter.
+	isJSON := t.format == pb.Format_FORMAT_JSON && bytes.IndexByte(head, '\r') >= 0
+	switch {
+	case s.options.KeepsOwnBytes, !mayBeLines && !isJSON, bytes.ContainsAny(head, "\n\x00"):
+		return false, nil
+	case len(head) < sniffBytes:
+		return textreader.EndsLinesInCR(head), nil
+	}
+
+	// Try a short prefix first, because most long lines end within it.
+	for _, size := range []int64{longLineSniffBytes, MaxRecordBytes(s.source) + 2} {
+		text, err := s.readContentPrefix(f, nil, size, false)
+		if err != nil || bytes.ContainsAny(text, "\n\x00") {
+			return false, err
+		}
+		head = text
+		if int64(len(text)) < size {
+			break
+		}
+	}
+	return textreader.EndsLinesInCR(head), nil
 }
 
 // ErrNULInFirstRecord means that a text file can't be parsed unless the job names its encoding.

@@ -78,14 +78,15 @@ func (s *sniffer) sniffAllFiles() error {
 
 // compressionsInSample returns, for each expectedFileType, the compression that the sampled files of that kind have in
 // common. The compression is unspecified if these files disagree, or if one of them lacks the text format that its
-// name suggests, or needs decoding because of its byte order mark.
+// name suggests, or needs decoding because of its byte order mark or its line ends.
 func (s *sniffer) compressionsInSample(sample []int) map[expectedFileType]pb.Compression {
 	compressionByType := map[expectedFileType]pb.Compression{}
 	for _, i := range sample {
 		kind := s.fileTypeFromName(s.fragments[i])
 		t := s.fileTraits[i]
 		compression := s.fragments[i].GetCompression()
-		asNamed := formats.Lookup(t.format).IsText && t.format == kind.format && t.unparsableErr == nil && !s.fragments[i].GetNumbered()
+		needsDecoding := s.fragments[i].GetNumbered() || t.endsLinesInCR
+		asNamed := formats.Lookup(t.format).IsText && t.format == kind.format && t.unparsableErr == nil && !needsDecoding
 		if others, seen := compressionByType[kind]; !asNamed || seen && others != compression {
 			compression = pb.Compression_COMPRESSION_UNSPECIFIED
 		}
@@ -125,6 +126,8 @@ func (r *Reader) checkAssumedFormat(ctx context.Context, f *workpb.Fragment, fil
 			f.GetName(), jobspec.EnumShortName(sniffed.GetCompression()), jobspec.EnumShortName(f.GetCompression()), advice)
 	case sniffed.GetNumbered() && !f.GetNumbered():
 		return processor.Fatal("%s: is UTF-16 or UTF-32 text, but the sampled objects are UTF-8: %s", f.GetName(), advice)
+	case s.fileTraits[0].endsLinesInCR && !f.GetNumbered():
+		return processor.Fatal("%s: its lines end in carriage returns, but those of the sampled objects don't: %s", f.GetName(), advice)
 	case s.fileTraits[0].unparsableErr != nil:
 		return processor.Fatal("%v", s.fileTraits[0].unparsableErr)
 	case s.fileTraits[0].isJSONDocument && !r.input.IsJSONDocuments:

@@ -73,10 +73,12 @@ func hasTooFewLinesToSniff(head []byte) bool {
 	return len(head) == sniffBytes && bytes.Count(head, []byte("\n")) < 2
 }
 
-// DetectTextFormat returns the format of GuessTextFormat. If asLines is true, the result is JSON only if the first line
-// consists of objects, and otherwise "lines".
+// DetectTextFormat is like GuessTextFormat, but also recognizes tables as people save them. If asLines is true, the
+// result is JSON only if the first line consists of objects, and otherwise "lines".
 func DetectTextFormat(start []byte, asLines bool) pb.Format {
-	switch start = bom.Trim(start); {
+	switch start = textreader.WithLineFeeds(bom.Trim(start)); {
+	case !asLines && isUntidyTable(start):
+		return pb.Format_FORMAT_CSV
 	case !asLines:
 		return GuessTextFormat(start).Format
 	case startsWithJSONObjectLine(start):
@@ -84,6 +86,46 @@ func DetectTextFormat(start []byte, asLines bool) pb.Format {
 	}
 	return pb.Format_FORMAT_LINES
 }
+
+// isUntidyTable reports whether a text is a table with a clear header once its title rows, its blank lines and the
+// repetitions of its header are left out. It returns false if the text has no such lines.
+func isUntidyTable(start []byte) bool {
+	if len(start) >= sniffBytes/2 { // the text may be truncated, so drop its last line
+		start = TrimPartialLine(start)
+	}
+
+	var table, header []byte
+	for line := range bytes.Lines(start) {
+		content := bytes.TrimSpace(bom.Trim(line))
+		switch {
+		case len(content) == 0, bytes.Equal(content, header):
+		case header != nil:
+			table = append(table, line...)
+		case !mayBeTitleRow(string(textreader.TrimLineEnd(line))):
+			header = content
+			table = append(table, line...)
+		}
+	}
+	if len(table) == len(start) {
+		return false
+	}
+
+	guess := GuessTextFormat(table)
+	names := strings.Split(strings.ReplaceAll(string(header), `"`, ""), string(guess.Delimiter))
+	isClear := guess.HasNumbersBelowHeader || len(names) == 1 || slices.ContainsFunc(names, textreader.IsCommonColumnName)
+	return guess.Format == pb.Format_FORMAT_CSV && isClear
+}
+
+// mayBeTitleRow reports whether some delimiter splits a line into fields that are mostly empty.
+func mayBeTitleRow(line string) bool {
+	return strings.ContainsFunc(guessedDelimiters, func(delimiter rune) bool {
+		fields := strings.Split(line, string(delimiter))
+		return textreader.IsMostlyEmpty(fields, len(fields))
+	})
+}
+
+// guessedDelimiters are the delimiters with which a text may count as a table.
+const guessedDelimiters = ",\t;|"
 
 // FirstStepTakesRawBytes reports whether a job's first step is a program that receives its input unchanged. In that
 // case, the first line must not be guessed to be a header.
@@ -128,7 +170,7 @@ func parseUniformRecords(text []byte) (best [][]string, bestDelimiter rune) {
 	}
 
 	first, _, _ := bytes.Cut(text, []byte("\n"))
-	for _, delimiter := range ",\t;|" {
+	for _, delimiter := range guessedDelimiters {
 		if !bytes.ContainsRune(first, delimiter) {
 			continue
 		}

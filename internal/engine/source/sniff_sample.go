@@ -73,7 +73,9 @@ func ReadJSONDocumentSample(ctx context.Context, src *pb.Source, f *workpb.Fragm
 
 // openFileAsLines opens a whole file as text of an unknown dialect.
 func openFileAsLines(ctx context.Context, src *pb.Source, f *workpb.Fragment, o Options) (io.ReadCloser, error) {
-	return NewReader(src, &workpb.Plan{Format: pb.Format_FORMAT_LINES}, o).openSplitText(ctx, &workpb.Split{To: f.GetExtent(), Source: f})
+	r := NewReader(src, &workpb.Plan{Format: pb.Format_FORMAT_LINES}, o)
+	r.keepsLineEnds = true
+	return r.openSplitText(ctx, &workpb.Split{To: f.GetExtent(), Source: f})
 }
 
 // TrimPartialLine trims an incomplete last line from a text whose line ending is unknown. It cuts after the last \n, or

@@ -646,6 +646,9 @@ type Plan struct {
 	Original []*StagePlan `protobuf:"bytes,32,rep,name=original,proto3" json:"original,omitempty"`
 	// The CSV header that the assumed fragments must have; absent if there are none.
 	AssumedHeader *Header `protobuf:"bytes,50,opt,name=assumed_header,json=assumedHeader,proto3" json:"assumed_header,omitempty"`
+	// The sampled values show that the CSV header is no record, as when a name stands above numbers. This holds
+	// even if the job reads those values as text.
+	HeaderProven bool `protobuf:"varint,51,opt,name=header_proven,json=headerProven,proto3" json:"header_proven,omitempty"`
 	// The offsets that a job reads of its topics. A later plan of the same job keeps them.
 	Partitions []*Partition `protobuf:"bytes,150,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	// The snapshots that a job reads of its Delta and Iceberg tables. A later plan of the same job keeps them.
@@ -876,6 +879,13 @@ func (x *Plan) GetAssumedHeader() *Header {
 		return x.AssumedHeader
 	}
 	return nil
+}
+
+func (x *Plan) GetHeaderProven() bool {
+	if x != nil {
+		return x.HeaderProven
+	}
+	return false
 }
 
 func (x *Plan) GetPartitions() []*Partition {
@@ -1806,7 +1816,8 @@ type Fragment struct {
 	// The file's index in Plan.headers, from 1; 0 if the file has the plan's columns.
 	Header uint32 `protobuf:"varint,11,opt,name=header,proto3" json:"header,omitempty"`
 	// The positions of this text file are record numbers, although its unit is bytes. The reader also decodes
-	// such a file if it begins with the byte order mark of UTF-16 or UTF-32.
+	// such a file if it begins with the byte order mark of UTF-16 or UTF-32, and converts its line ends if
+	// they are carriage returns and the format is not CSV.
 	Numbered bool `protobuf:"varint,12,opt,name=numbered,proto3" json:"numbered,omitempty"`
 	// Set if the fragment is messages of a topic. It then has no path, and each offset is a position.
 	Partition *Partition `protobuf:"bytes,150,opt,name=partition,proto3" json:"partition,omitempty"`
@@ -6565,7 +6576,7 @@ var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xb6\f\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xdb\f\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
 	"\x06stages\x18\x02 \x03(\v2\x1b.millrace.work.v1.StagePlanR\x06stages\x12+\n" +
@@ -6596,7 +6607,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05table\x18\x1e \x01(\v2\x17.millrace.work.v1.TableR\x05table\x12,\n" +
 	"\x05scans\x18\x1f \x03(\v2\x16.millrace.work.v1.ScanR\x05scans\x127\n" +
 	"\boriginal\x18  \x03(\v2\x1b.millrace.work.v1.StagePlanR\boriginal\x12?\n" +
-	"\x0eassumed_header\x182 \x01(\v2\x18.millrace.work.v1.HeaderR\rassumedHeader\x12<\n" +
+	"\x0eassumed_header\x182 \x01(\v2\x18.millrace.work.v1.HeaderR\rassumedHeader\x12#\n" +
+	"\rheader_proven\x183 \x01(\bR\fheaderProven\x12<\n" +
 	"\n" +
 	"partitions\x18\x96\x01 \x03(\v2\x1b.millrace.work.v1.PartitionR\n" +
 	"partitions\x12=\n" +

@@ -6,9 +6,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 
-	"github.com/millrace/millrace/internal/base/bom"
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
@@ -83,6 +81,9 @@ func (d *Decoder) addCSV(block Block) (used int) {
 		used = d.splitFieldsByScanning(block.Text)
 	}
 	d.batch.DroppedSurplusFields = d.batch.DroppedSurplusFields || s.hasSurplusFields
+	if d.options.Header && len(s.fieldNames) > 0 {
+		d.removeRepeatedHeaders(block.Text)
+	}
 
 	// Rows with type mismatches are rare, so convert all rows first. If some fail, remove them and convert again.
 	if mismatches := d.convertCSVColumns(); len(mismatches) > 0 {
@@ -94,14 +95,11 @@ func (d *Decoder) addCSV(block Block) (used int) {
 				good = append(good, r)
 			}
 		}
-		slices.SortFunc(s.badRows, func(a, b badRow) int { return int(a.startOffset) - int(b.startOffset) })
 		s.fieldTable.rows = good
 		d.convertCSVColumns()
 	}
 
-	if d.options.Header && len(s.fieldNames) > 0 && d.hasRepeatedHeader() {
-		d.batch.FilesWithRepeatedHeader = append(d.batch.FilesWithRepeatedHeader, d.currentFile.Name)
-	}
+	slices.SortFunc(s.badRows, func(a, b badRow) int { return int(a.startOffset) - int(b.startOffset) })
 	for _, bad := range s.badRows {
 		d.rejectRecord(block, int(bad.startOffset), int(bad.endOffset), bad.err)
 	}
@@ -112,41 +110,6 @@ func (d *Decoder) addCSV(block Block) (used int) {
 	}
 	d.batch.rowOffsets = offsets
 	return used
-}
-
-// hasRepeatedHeader reports whether a row of the table equals the file's header. It runs for all rows, so it first
-// looks at only one field: the first that has its name from the header.
-func (d *Decoder) hasRepeatedHeader() bool {
-	isFromHeader := func(name string) bool { return !strings.HasPrefix(name, unnamedColumnPrefix) }
-	field := max(slices.IndexFunc(d.csv.fieldNames, isFromHeader), 0)
-	name := []byte(d.csv.fieldNames[field])
-	c := d.columnCells(field)
-	nameHasQuote := bytes.IndexByte(name, c.Quote) >= 0
-
-	for row := range c.rows {
-		cell := c.trimQuotesAndCR(c.rawCell(row))
-		if nameHasQuote {
-			cell = c.unescapedValue(row)
-		}
-		mayBeName := bytes.Equal(bytes.TrimSpace(cell), name) || strings.HasPrefix(unsafeString(cell), bom.UTF8)
-		if mayBeName && d.rowEqualsHeader(row) {
-			return true
-		}
-	}
-	return false
-}
-
-// rowEqualsHeader reports whether a row of the table would give the file's field names, if it were the header.
-func (d *Decoder) rowEqualsHeader(row int) bool {
-	values := make([]string, len(d.csv.fieldNames))
-	for i := range values {
-		values[i] = string(d.columnCells(i).unescapedValue(row))
-	}
-	// A byte order mark hides the quotes after it from the parser.
-	if first, found := strings.CutPrefix(values[0], bom.UTF8); found {
-		values[0] = strings.Trim(first, `"`)
-	}
-	return slices.Equal(headerToColumnNames(values), d.csv.fieldNames)
 }
 
 // mapColumnsToFields finds the index of each column among the fields of the current file. It assumes that no two field
@@ -282,10 +245,10 @@ func (d *Decoder) addRaggedRow(r csvRowSpan) bool {
 	return fields > len(s.fieldNames) && bytes.IndexByte(TrimLineEnd(record), '\r') < 0
 }
 
-// isSkippableBlankLine reports whether a line is blank and should be skipped. If the file has only one column, an empty
-// line is not skipped, because it stands for a NULL.
+// isSkippableBlankLine reports whether a line is blank and should be skipped. If the file has only one column, such a
+// line is a value, and an empty one stands for a NULL.
 func (d *Decoder) isSkippableBlankLine(record []byte) bool {
-	return len(d.csv.fieldNames) != 1 && len(TrimLineEnd(record[d.options.indentLength(record):])) == 0
+	return len(d.csv.fieldNames) != 1 && d.options.IsBlankLine(record)
 }
 
 // checkFieldCount returns an error if a record has too few or too many fields. trimmedFields is the number of fields

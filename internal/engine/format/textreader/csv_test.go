@@ -200,7 +200,7 @@ func referenceRecords(d Dialect, text []byte, width int) (all []decodedRecord) {
 			values = append(values, "")
 		}
 		switch line := strings.Join(values, "|"); {
-		case d.IsComment(record), width > 1 && len(TrimLineEnd(record[d.indentLength(record):])) == 0:
+		case d.IsComment(record), width > 1 && len(bytes.TrimLeft(TrimLineEnd(record), " \t")) == 0 && !bytes.Contains(record, []byte(d.Delimiter)):
 		case err != nil || len(values) != width || !utf8.ValidString(line):
 			all = append(all, decodedRecord{int64(at), "!" + string(TrimLineEnd(record))})
 		default:
@@ -461,33 +461,6 @@ func TestSIMD_NumberParsingMatchesStrconv(t *testing.T) {
 			want, err := strconv.ParseFloat(string(text[ends[i]+1:ends[i+1]]), 64)
 			if err != nil || float && bits != math.Float64bits(want) || !float && bits != uint64(want) {
 				t.Fatalf("%q at %d: cell %d is %x, want %v, %v", text, ends, i, bits, want, err)
-			}
-		}
-	}
-}
-
-func TestCSV_ReportsRepeatedHeader(t *testing.T) {
-	for _, c := range []struct {
-		names, text string
-		repeats     bool
-	}{
-		{"a b", "1,2\na,b\n3,4\n", true},
-		{"a b", "1,2\r\n\"a\",\"b\"\r\n", true},
-		{"a b", "1,2\n" + bom.UTF8 + "a, b", true},
-		{"a b", "1,2\r\n" + bom.UTF8 + "\"a\",\"b\"\r\n", true},
-		{"a b", "5\" pipe,2\na,b\n", true},
-		{"a b", "1,2\na ,b\n", true},
-		{`a"x b`, "1,2\n" + `"a""x",b`, true},
-		{"column0 a a_1", "1,2,3\n,a,a\n", true},
-		{"column0 column1", "column0,column1\n", true},
-		{"a b", "a,2\n1,b\nba,b\na,\n", false},
-	} {
-		for _, header := range []bool{true, false} {
-			dialect := Dialect{Format: CSV, Delimiter: ",", Quote: '"', Lenient: true, Header: header, MaxRecordBytes: 100}
-			d := NewDecoder(DecoderOptions{Dialect: dialect, FieldNames: strings.Fields(c.names)})
-			d.AddBlock(Block{Text: []byte(c.text)}, &File{Name: "f"})
-			if got := d.TakeBatch().FilesWithRepeatedHeader; slices.Contains(got, "f") != (c.repeats && header) {
-				t.Errorf("%q, header %t: got %q", c.text, header, got)
 			}
 		}
 	}

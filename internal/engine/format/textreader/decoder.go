@@ -165,8 +165,6 @@ type Batch struct {
 	// DroppedSurplusFields is true if a lenient dialect dropped a record's surplus fields, and at least one of them had
 	// a value.
 	DroppedSurplusFields bool
-	// FilesWithRepeatedHeader lists the CSV files from which the batch has a row that equals the header.
-	FilesWithRepeatedHeader []string
 	// IgnoredFields lists the unknown JSON fields that the decoder saw for the first time in this batch.
 	IgnoredFields []IgnoredField
 

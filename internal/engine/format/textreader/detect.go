@@ -279,8 +279,6 @@ func (d *csvDetector) compareTrials(a, b *dialectTrial) int {
 	)
 }
 
-var decimalCommaPattern = regexp.MustCompile(`^-?[\d.]+,\d+$`)
-
 // nonTextFieldFraction returns the fraction of fields that are not plain text, such as numbers and times, in the first
 // sample's last record. A wrong delimiter gives a low fraction, because it leaves such values joined to other
 // text.
@@ -292,7 +290,7 @@ func (t *dialectTrial) nonTextFieldFraction() float64 {
 	values, _ := l.SplitFields(l.records[len(l.records)-1].text)
 	typed := 0
 	for _, value := range values[:min(len(values), headerComparisonRecords)] {
-		if l.classifyValue(value) != classText || decimalCommaPattern.MatchString(value) {
+		if l.classifyValue(value) != classText {
 			typed++
 		}
 	}
@@ -336,6 +334,7 @@ func (d *csvDetector) buildDetection(best *dialectTrial) *CSVDetection {
 	// A first record that several different files share confirms a guessed header.
 	isHeader, isCertain := layout.detectHeader(layout.tableRecords())
 	det.Header = isHeader
+	det.IsHeaderProven = isHeader && isCertain
 	det.IsHeaderUncertain = !(isHeader && best.samplesShareFirstRecord()) && layout.isHeaderUncertain(isHeader, isCertain)
 	det.SkipLines += layout.linesToSkip()
 

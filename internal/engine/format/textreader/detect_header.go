@@ -2,9 +2,12 @@ package textreader
 
 import (
 	"bytes"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/millrace/millrace/internal/base/bom"
 )
 
 // This file decides whether the first record of a CSV sample is a header. It assigns each value a rough class, and
@@ -85,10 +88,46 @@ func (l *sampleLayout) compareFirstRecordToRest(records []sampledRecord) (isHead
 	return isHeader, false
 }
 
-// valuesBelowFirstRecord returns the values below the first record, by column and without NULLs. It uses records of a
-// different width only if no record has the right width.
+// valuesBelowFirstRecord returns the values below the first record, by column and without NULLs. If the first record
+// consists of words, and the other records show it to be a header, its repetitions are left out.
 func (l *sampleLayout) valuesBelowFirstRecord(records []sampledRecord, width int) [][]string {
 	below := records[1:min(len(records), headerComparisonRecords)]
+	repeatsFirst := func(r sampledRecord) bool {
+		return bytes.Equal(TrimLineEnd(bom.Trim(r.text)), TrimLineEnd(records[0].text))
+	}
+	if !slices.ContainsFunc(below, repeatsFirst) {
+		return l.valuesByColumn(below, width)
+	}
+
+	names, _ := l.SplitFields(records[0].text)
+	others := l.valuesByColumn(slices.DeleteFunc(slices.Clone(below), repeatsFirst), width)
+	isHeader := len(names) == width && (l.areWordsAboveTypedValues(names, others) || isHeaderOfYears(names, others))
+	if isHeader {
+		return others
+	}
+	return l.valuesByColumn(below, width)
+}
+
+// areWordsAboveTypedValues reports whether some columns have numbers, times or booleans, and none of these columns has
+// a name that could be one of its values. An empty name is no evidence either way.
+func (l *sampleLayout) areWordsAboveTypedValues(names []string, columns [][]string) bool {
+	found := false
+	for i, name := range names {
+		class := l.majorityValueClass(columns[i])
+		if class == classText || name == "" {
+			continue
+		}
+		if l.classifyValue(name) == class || LooksLikeNull(name) {
+			return false
+		}
+		found = true
+	}
+	return found
+}
+
+// valuesByColumn returns the records' values without NULLs. It uses records of a different width only if no record has
+// the right width.
+func (l *sampleLayout) valuesByColumn(below []sampledRecord, width int) [][]string {
 	good := func(r sampledRecord) bool { return !r.hasBadQuoting && l.hasFieldCount(r, width) }
 	onlyGood := slices.ContainsFunc(below, good)
 	columns := make([][]string, width)
@@ -162,6 +201,10 @@ func (l *sampleLayout) majorityValueClass(values []string) valueClass {
 	return classText
 }
 
+// separatedNumberPattern matches numbers with a decimal comma or thousands separators. The header is detected before
+// the notation of the numbers is known.
+var separatedNumberPattern = regexp.MustCompile(`^-?(\d+,\d+|\d{1,3}([.,]\d{3})+([.,]\d+)?)$`)
+
 func (l *sampleLayout) classifyValue(text string) valueClass {
 	value := bytes.TrimSpace([]byte(text))
 	normalized, _ := l.normalizeNumber(nil, value)
@@ -169,7 +212,7 @@ func (l *sampleLayout) classifyValue(text string) valueClass {
 	_, isBoolean := parseBoolean(value, false)
 
 	switch {
-	case isNumber || isInfOrNaN(value):
+	case isNumber || isInfOrNaN(value) || separatedNumberPattern.Match(value):
 		return classNumber
 	case isBoolean && bytes.ContainsAny(value, "tfTF") && len(value) == 1:
 		return classBooleanLetter

@@ -2,6 +2,7 @@ package textreader
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 	"strings"
 )
@@ -11,6 +12,7 @@ import (
 //
 //	Sales report        preamble
 //	# exported in May   preamble
+//	Total sales,        preamble: a title row, which a spreadsheet pads to the table's width
 //	region,total        header, at firstTableRecordIndex
 //	north,17            record
 //
@@ -66,7 +68,7 @@ func newSampleLayout(specified *UserCSVOptions, sample Sample, window int) *samp
 	}
 
 	if !l.HasSkip && (!l.HasHeader || l.Header) {
-		withoutHash = withoutHash[l.countPreambleLines(withoutHash):]
+		withoutHash = withoutHash[cmp.Or(l.countTitleRows(withoutHash), l.countPreambleLines(withoutHash)):]
 	}
 	l.columnCount = l.inferColumnCount(withoutHash)
 	if !l.HasSkip {
@@ -128,7 +130,7 @@ func (l *sampleLayout) scanRecords(sample Sample, window int) {
 		}
 		r.isMultiline = r.quotedFieldCount > 0 && d.lineEnd(r.text, 0, true) < size
 		r.startsWithHash = !l.HasComment && r.text[0] == '#'
-		if !d.IsComment(r.text) && len(TrimLineEnd(r.text[d.indentLength(r.text):])) > 0 {
+		if !d.IsComment(r.text) && !d.IsBlankLine(r.text) {
 			l.records = append(l.records, r)
 		}
 	}
@@ -229,13 +231,15 @@ func (l *sampleLayout) tableRecords() []sampledRecord {
 	return l.records[l.firstTableRecordIndex:]
 }
 
-// countBadOrSkipped returns the number of records that are bad or in the preamble. Comments don't count.
+// countBadOrSkipped returns the number of records that are bad or in the preamble. Comments don't count, and
+// neither do title rows of the table's width, because they confirm the delimiter.
 func (l *sampleLayout) countBadOrSkipped() (n int) {
 	for i, r := range l.records {
 		skipped := i < l.firstTableRecordIndex
 		isLost := skipped || r.hasBadQuoting || !l.hasFieldCount(r, l.columnCount)
 		isComment := r.startsWithHash && (skipped || l.hasCommentLines)
-		if isLost && !isComment {
+		isTitleRow := skipped && r.fieldCount == l.columnCount
+		if isLost && !isComment && !isTitleRow {
 			n++
 		}
 	}

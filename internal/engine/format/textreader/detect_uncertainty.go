@@ -38,7 +38,7 @@ func (l *sampleLayout) isHeaderUncertain(isHeader, isProven bool) bool {
 		case slices.Contains(columns[i], name):
 			likeValue = true
 		case l.classifyValue(name) == classText:
-			likeName = likeName || isCommonColumnName(name) || isHeader && differsFromColumnValues(strings.TrimSpace(name), columns[i])
+			likeName = likeName || IsCommonColumnName(name) || isHeader && differsFromColumnValues(strings.TrimSpace(name), columns[i])
 		}
 	}
 
@@ -74,9 +74,9 @@ message name note path phone product region sex sku source state status street s
 type url user username value word zip`)
 })
 
-// isCommonColumnName reports whether a field is a common name of a column, or ends like one: order_id,
+// IsCommonColumnName reports whether a field is a common name of a column, or ends like one: order_id,
 // First Name.
-func isCommonColumnName(field string) bool {
+func IsCommonColumnName(field string) bool {
 	words := strings.FieldsFunc(strings.ToLower(field), func(c rune) bool { return c == ' ' || c == '_' })
 	if len(words) > 1 {
 		return slices.Contains([]string{"id", "name", "code", "date", "type"}, words[len(words)-1])

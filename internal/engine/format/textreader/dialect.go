@@ -14,6 +14,7 @@ package textreader
 import (
 	"bytes"
 	"regexp"
+	"strings"
 
 	"github.com/millrace/millrace/internal/base/bom"
 )
@@ -55,6 +56,8 @@ type Dialect struct {
 	SkipLines int `json:"Skip"`
 	// Header means that the first CSV record after the preamble has the column names.
 	Header bool
+	// IsHeaderProven means that the header can't be a record, as when it has a word above a column of numbers.
+	IsHeaderProven bool `json:",omitempty"`
 	// Lenient accepts unescaped quotes inside quoted CSV fields, and ignores surplus fields.
 	Lenient bool
 	// NullPadding accepts CSV records that have too few fields. The missing fields at the end are NULL.
@@ -189,7 +192,7 @@ func (d *Dialect) ScanHeader(text []byte, last bool) (size int, header []byte) {
 		}
 	}
 
-	// The header is the first record that is neither a comment nor empty.
+	// The header is the first record that is neither a comment nor blank.
 	for d.Header && (size < len(text) || !last) {
 		end := d.FirstRecordEnd(text[size:], last)
 		if end < 0 {
@@ -197,7 +200,7 @@ func (d *Dialect) ScanHeader(text []byte, last bool) (size int, header []byte) {
 		}
 		record := text[size : size+end]
 		size += end
-		if !d.IsComment(record) && len(TrimLineEnd(record)) > 0 {
+		if !d.IsComment(record) && !d.IsBlankLine(record) {
 			return size, record
 		}
 	}
@@ -207,6 +210,12 @@ func (d *Dialect) ScanHeader(text []byte, last bool) (size int, header []byte) {
 // IsComment reports whether a line of CSV is a comment.
 func (d *Dialect) IsComment(record []byte) bool {
 	return d.Comment != 0 && len(record) > 0 && record[0] == d.Comment
+}
+
+// IsBlankLine reports whether a line of CSV has only spaces and tabs, none of which separates fields.
+func (d *Dialect) IsBlankLine(record []byte) bool {
+	line := TrimLineEnd(record)
+	return len(bytes.TrimLeft(line, " \t")) == 0 && !strings.Contains(unsafeString(line), d.Delimiter)
 }
 
 // TrimLineEnd returns a record without its final \n and the carriage returns before that.

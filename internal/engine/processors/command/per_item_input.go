@@ -260,6 +260,11 @@ func (b *perItemBatch) processTextPart(ctx context.Context, part processor.Part)
 		return err
 	}
 
+	fieldNames := part.CSVHeaderNames
+	if fieldNames == nil {
+		fieldNames = b.columnNames
+	}
+
 	buffer := copyBufferPool.Get().(*[]byte)
 	defer copyBufferPool.Put(buffer)
 	// left is the number of bytes not yet reported as read. It is an underestimate if the text is compressed.
@@ -270,9 +275,11 @@ func (b *perItemBatch) processTextPart(ctx context.Context, part processor.Part)
 		}
 		for len(block.Text) > 0 {
 			text := block.Text
+			isMessage := len(block.Messages) > 0
 			line, offset := block.PopRecord(dialect)
 			record := text[:len(text)-len(block.Text)]
-			if isBlankOrComment(dialect, record) {
+			isHeader, headerErr := dialect.CheckRepeatedHeader(record, fieldNames)
+			if isHeader && headerErr == nil || isBlankOrComment(dialect, record, len(fieldNames), isMessage) {
 				b.nextItemIndex++ // a skipped line still has a position
 				continue
 			}
@@ -280,9 +287,15 @@ func (b *perItemBatch) processTextPart(ctx context.Context, part processor.Part)
 			size := min(int64(len(record)), left)
 			left -= size
 			err := b.handleItem(ctx, inputItem{
-				inputBytes:        size,
-				asBadRecord:       func() *processor.BadRecord { return format.NewBadRecord(part.Name, offset, record, "") },
-				placeholderValues: func() (placeholder.Values, error) { return b.parseTextValues(dialect, part, record, line) },
+				inputBytes:  size,
+				asBadRecord: func() *processor.BadRecord { return format.NewBadRecord(part.Name, offset, record, "") },
+				placeholderValues: func() (placeholder.Values, error) {
+					if headerErr != nil {
+						reason := format.FormatBadRecordReason(textreader.BadRecord{Record: line, Err: headerErr}, b.in.Format)
+						return placeholder.Values{WholeItem: []string{string(line)}}, b.newCannotRunError(reason)
+					}
+					return b.parseTextValues(dialect, part, record, line)
+				},
 			})
 			if err != nil {
 				return err
@@ -293,12 +306,17 @@ func (b *perItemBatch) processTextPart(ctx context.Context, part processor.Part)
 	return nil
 }
 
-// isBlankOrComment reports whether a line of CSV or JSON is empty or a comment.
-func isBlankOrComment(d *textreader.Dialect, line []byte) bool {
-	if d.Format == textreader.JSON {
+// isBlankOrComment reports whether a line is no item. A blank line of text is none, because an empty value makes a
+// command such as `rm -r out/{}` dangerous. However, a topic's message is a record whatever it contains, and so are
+// spaces in a CSV file with one column.
+func isBlankOrComment(d *textreader.Dialect, line []byte, fieldCount int, isMessage bool) bool {
+	switch {
+	case d.Format == textreader.Lines && isMessage:
+		return false
+	case d.Format != textreader.CSV:
 		return len(bytes.TrimSpace(line)) == 0
 	}
-	return d.Format == textreader.CSV && (len(textreader.TrimLineEnd(line)) == 0 || d.IsComment(line))
+	return len(textreader.TrimLineEnd(line)) == 0 || fieldCount > 1 && d.IsBlankLine(line) || d.IsComment(line)
 }
 
 // parseTextValues returns the values of a record. The line argument is the record without its line ending.

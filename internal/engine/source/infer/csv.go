@@ -89,6 +89,9 @@ func (in *Input) readSamples(ctx context.Context) ([]fileSample, error) {
 	err := in.FileOptions.ForEachFragment(ctx, sampled, func(k int) (err error) {
 		bytesPerFile := cmp.Or(in.SampleBytes, source.TypeInferenceBytes) / int64(len(picked))
 		samples[k].Sample, err = read(ctx, in.Source, sampled[k], bytesPerFile, in.FileOptions)
+		if sampled[k].GetNumbered() && in.plan.GetFormat() != pb.Format_FORMAT_CSV {
+			samples[k].Text = textreader.WithLineFeeds(samples[k].Text)
+		}
 		return err
 	})
 
@@ -138,6 +141,7 @@ func (in *Input) inferCSVSchema(ctx context.Context) error {
 	}
 
 	in.plan.Csv = in.csvOptionsWithDialect(inferrer.detectedTable.Dialect)
+	in.plan.HeaderProven = inferrer.detectedTable.IsHeaderProven
 	quoteErr := inferrer.checkConsistentQuotes()
 	headerErr := inferrer.checkNoFileHasHeader()
 	unifyErr := inferrer.unifyHeaders(ctx)
@@ -337,6 +341,9 @@ func (ci *csvSchemaInferrer) unifyHeaders(ctx context.Context) error {
 			return err
 		}
 		if names == nil {
+			if err := ci.checkSkippedFileIsNoTable(s); err != nil {
+				return err
+			}
 			continue
 		}
 
@@ -372,6 +379,22 @@ func (ci *csvSchemaInferrer) unifyHeaders(ctx context.Context) error {
 	}
 	return nil
 }
+
+// checkSkippedFileIsNoTable checks a file that ends before its header. If the file is a table with fewer lines than
+// the preamble of the other files, its records would be lost.
+func (ci *csvSchemaInferrer) checkSkippedFileIsNoTable(s fileSample) error {
+	if ci.detectedTable.SkipLines == ci.userOptions.SkipLines {
+		return nil
+	}
+	own := textreader.DetectCSV([]textreader.Sample{s.Sample}, ci.userOptions)
+	if difference := ci.explainDialectDifference(own, s); difference != "" && len(bytes.TrimSpace(own.SampleRecords(s.Sample).Text)) > 0 {
+		referenceFile := ci.samples[ci.detectedTable.HeaderSampleIndex].fragmentIndex
+		return ci.fileConflictError(s.fragmentIndex, referenceFile, writtenDifferentlyFormat, difference)
+	}
+	return nil
+}
+
+const writtenDifferentlyFormat = "is written differently from %s: %s, or read them in separate jobs"
 
 // cachedHeaderLine returns a file's header line without reading the file. That works only if the header is the file's
 // first line, which format detection has saved. Otherwise it returns "".
@@ -428,7 +451,7 @@ func (ci *csvSchemaInferrer) checkUnionByName(first int, known []string, s fileS
 	for _, other := range []fileSample{s, ci.samples[0]} { // either of the two files may be the one with a different dialect
 		own := textreader.DetectCSV([]textreader.Sample{other.Sample}, ci.userOptions)
 		if difference := ci.explainDialectDifference(own, other); difference != "" && other.fragmentIndex != referenceFile {
-			return ci.fileConflictError(other.fragmentIndex, referenceFile, "is written differently from %s: %s, or read them in separate jobs", difference)
+			return ci.fileConflictError(other.fragmentIndex, referenceFile, writtenDifferentlyFormat, difference)
 		}
 	}
 

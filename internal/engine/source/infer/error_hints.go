@@ -68,8 +68,16 @@ func (in *Input) explainCSVHeader(s fileSample) string {
 	if _, bad := in.decodeSampleColumn([]fileSample{s}, &workpb.Column{Name: "filename"}); bad.firstErr != nil {
 		return fmt.Sprintf("The header doesn't fit %s: %v. If the header is further down, use --csv-skip.", bad.firstLocation, bad.firstErr)
 	}
+	isUnnamed := func(c *workpb.Column) bool { return unnamedColumnPattern.MatchString(c.GetName()) }
+	if csv.GetHeader() && slices.ContainsFunc(in.plan.GetColumns(), isUnnamed) {
+		return fmt.Sprintf("The header of %s has empty names. If that line is a title, or the upper row of a header, use --csv-skip %d.",
+			name, csv.GetSkip()+1)
+	}
 	return ""
 }
+
+// unnamedColumnPattern matches the names that columns get if the header has none for them.
+var unnamedColumnPattern = regexp.MustCompile(`^column\d+$`)
 
 // ExplainTextColumn looks for a text column that the query uses, and whose values are mostly numbers or times. It
 // returns an explanation of why that column is text, or "" if there is no such column.

@@ -264,6 +264,7 @@ func (in *Input) FillPlan(plan *workpb.Plan) {
 	plan.Format = in.plan.Format
 	plan.Columns = proto.CloneOf(&workpb.Plan{Columns: in.plan.Columns}).Columns
 	plan.Csv = in.plan.Csv
+	plan.HeaderProven = in.plan.HeaderProven
 	plan.Headers = in.plan.Headers
 	plan.AssumedHeader = in.plan.AssumedHeader
 	plan.Documents = in.plan.Documents

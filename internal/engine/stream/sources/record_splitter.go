@@ -48,6 +48,7 @@ type recordSplitter struct {
 	columns                 []string  // see Chunk.Columns
 	position                int64     // the position of the first byte in pendingText
 	nulPrefixEnd            int64     // the end of the file's leading NUL bytes; see skipLeadingNULs
+	firstRecordPosition     int64     // the end of the byte order mark, the preamble and the header
 	pendingText             []byte    // the start of the next record
 	modifiedAt              time.Time // the file's modification time; zero for a pipe
 	buffer                  *Buffer
@@ -126,6 +127,7 @@ func (s *recordSplitter) skipHeader(atEOF bool) bool {
 	}
 	size, _ := s.format.ScanHeader(s.pendingText, atEOF)
 	s.takeBytes(max(size, 0))
+	s.firstRecordPosition = s.position
 	return size >= 0
 }
 
@@ -173,6 +175,10 @@ func (s *recordSplitter) takeRemainder() (records []byte, from int64) {
 		s.takeBytes(len(s.pendingText))
 	}
 
+	// If no line feed has arrived at all, the lines may end in carriage returns.
+	if s.format.Format != textreader.CSV && s.position == s.firstRecordPosition {
+		s.pendingText = textreader.WithLineFeeds(s.pendingText)
+	}
 	s.skipHeader(true)
 	records, from = s.takeBytes(len(s.pendingText))
 	if len(records) > 0 && records[len(records)-1] != s.format.Newline() {

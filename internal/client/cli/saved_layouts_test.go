@@ -96,7 +96,7 @@ func TestEachLine_SkipsBlankLinesButNoRecords(t *testing.T) {
 		t.Errorf("a blank line caused a message: %s", got.stderr)
 	}
 	w.want(run(lines, "echo :{}", "-"), 0, ":a\n:b\n")
-	w.want(run("", "echo :{}", "a.txt", "-o", "out/{}.txt"), 0, "")
+	w.want(run("", "echo :{}", "a.txt", "-o", "out/", "--output-name", "{}.txt"), 0, "")
 	w.wantCommittedFiles("out", map[string]string{"a.txt": ":a\n", "b.txt": ":b\n"})
 
 	w.want(run("", "echo :{name}", "a.csv"), 0, ":\n:\n")

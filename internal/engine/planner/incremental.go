@@ -83,6 +83,7 @@ func (p *planner) incrementalListRequest(ctx context.Context, in *input) connect
 	r := p.listRequest(in)
 	r.Job = p.spec
 	r.FileOptions.PreviousRunFormat = p.incremental.savedSchema.GetFormat()
+	r.FileOptions.PreviousRunSchema = p.incremental.savedSchema
 	r.Increment = &connector.IncrementalRequest{
 		ReadLastPosition: func(into proto.Message) error { return p.bookmark.ReadPart(ctx, part, into) },
 		IfChanged:        p.spec.GetIfChanged(),

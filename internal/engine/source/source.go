@@ -82,6 +82,8 @@ type Options struct {
 	// PreviousRunFormat is the input format that earlier runs of the job used. Sniff uses it instead of guessing
 	// between CSV and lines.
 	PreviousRunFormat pb.Format
+	// PreviousRunSchema has the CSV options and the columns that an incremental job's earlier runs used. It may be nil.
+	PreviousRunSchema *workpb.Plan
 	// SniffEveryObject makes Sniff open every object, instead of assuming that the objects are like a sample.
 	SniffEveryObject bool
 	// TableNameForHints is the table name to include when a note suggests a command-line flag. It is empty if the flags

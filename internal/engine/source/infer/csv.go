@@ -129,7 +129,7 @@ func (in *Input) inferCSVSchema(ctx context.Context) error {
 		return err
 	}
 	inferrer := &csvSchemaInferrer{
-		Input: in, userOptions: userOptions, samples: fileSamples, detectedTable: textreader.DetectCSV(samples, pinned),
+		Input: in, userOptions: userOptions, samples: fileSamples, detectedTable: in.detectCSV(samples, pinned),
 	}
 	inferrer.keepAmbiguousHeaderAsRecord(samples, pinned)
 

@@ -1,8 +1,10 @@
 package infer
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
@@ -23,7 +25,7 @@ import (
 func DetectDialect(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o source.Options) (*workpb.Plan, error) {
 	o.OnNote = nil
 	o.SniffEveryObject = true
-	in := &Input{Request: Request{Source: src, FileOptions: o}, plan: &workpb.Plan{Fragments: fragments}}
+	in := &Input{Request: Request{Source: src, FileOptions: o, LastRunSchema: o.PreviousRunSchema}, plan: &workpb.Plan{Fragments: fragments}}
 	hasRecords, err := in.detectDialect(ctx)
 	switch {
 	case err != nil:
@@ -67,9 +69,31 @@ func (in *Input) detectDialect(ctx context.Context) (bool, error) {
 
 	in.plan.Csv = in.csvOptionsWithDialect(userOptions.Dialect)
 	if len(samples) > 0 {
-		in.plan.Csv = in.csvOptionsWithDialect(textreader.DetectCSV(samples, userOptions).Dialect)
+		in.plan.Csv = in.csvOptionsWithDialect(in.detectCSV(samples, userOptions).Dialect)
 	}
 	return true, err
+}
+
+// detectCSV detects the dialect of samples. If earlier runs of the job took their columns from lines that look like
+// titles, it keeps that reading, because the job's query and its output depend on those columns.
+func (in *Input) detectCSV(samples []textreader.Sample, options textreader.UserCSVOptions) *textreader.CSVDetection {
+	detected := textreader.DetectCSV(samples, options)
+	earlier := cmp.Or(in.LastRunSchema, in.PreviousPlan)
+	csv := earlier.GetCsv()
+	if csv == nil || options.HasSkip || detected.SkipLines <= int(csv.GetSkip()) {
+		return detected
+	}
+
+	options.SkipLines = int(csv.GetSkip())
+	options.HasSkip = true
+	asEarlier := textreader.DetectCSV(samples, options)
+	names, _ := asEarlier.ColumnNames(samples[asEarlier.HeaderSampleIndex])
+	// The real header was a record in those runs, so it made each column text.
+	isOtherColumn := func(name string) bool { return format.FindColumn(earlier.GetColumns(), name).GetType() != "VARCHAR" }
+	if len(names) < 2 || asEarlier.Header != csv.GetHeader() || slices.ContainsFunc(names, isOtherColumn) {
+		return detected
+	}
+	return asEarlier
 }
 
 // pinListingDialect returns the CSV options for detecting the columns in the new sections of files. The options

@@ -117,7 +117,7 @@ func (l *sampleLayout) areWordsAboveTypedValues(names []string, columns [][]stri
 		if class == classText || name == "" {
 			continue
 		}
-		if l.classifyValue(name) == class || LooksLikeNull(name) {
+		if l.classifyValue(name) == class || LooksLikeNull(name) || slices.Contains(columns[i], name) {
 			return false
 		}
 		found = true

@@ -54,12 +54,13 @@ func (l *sampleLayout) isHeaderBelowTitles(names []string, records []sampledReco
 	}
 
 	// Every column with values needs a name, except for the first, which may label the rows.
+	recursAsValue := false
 	for i, name := range names {
 		isMissing := isBlank(name) && i > 0 && len(columns[i]) > 0
-		isValue := l.classifyValue(name) == classNumber || slices.Contains(columns[i], name)
-		if isMissing || isValue {
+		if isMissing || l.classifyValue(name) == classNumber {
 			return false
 		}
+		recursAsValue = recursAsValue || slices.Contains(columns[i], name)
 	}
 	if l.areWordsAboveTypedValues(names, columns) {
 		return true
@@ -69,7 +70,7 @@ func (l *sampleLayout) isHeaderBelowTitles(names []string, records []sampledReco
 	isHeader, _ := l.compareFirstRecordToRest(records)
 	lastTitle := titles[len(titles)-1]
 	switch {
-	case !isHeader || slices.ContainsFunc(lastTitle, IsCommonColumnName):
+	case !isHeader || recursAsValue || slices.ContainsFunc(lastTitle, IsCommonColumnName):
 		return false
 	case slices.ContainsFunc(names, IsCommonColumnName):
 		return true

@@ -18,6 +18,7 @@ func TestDetectCSV_SkipsTitleRows(t *testing.T) {
 		{"\"Sales,\nMay\",,\nk,v,w\nx,1,2\n", "skip 2; k, v BIGINT, w BIGINT, 1 good"},
 		{"Report,,\nland,2024,2025\nx,1,2\n", "skip 1; land, 2024 BIGINT, 2025 BIGINT, 1 good"},
 		{"Report,,,\n,v,w,\nx,1,2,\n", "skip 1; column0, v BIGINT, w BIGINT, column3, 1 good"},
+		{"Report,,\nname,v,w\nname,1,2\n", "skip 1; name, v BIGINT, w BIGINT, 1 good"},
 		{"Report,,\nname,city,a\nAnn,Graz,x\n", "skip 1; name, city, a, 1 good"},
 		{"Report,,\n,,\na,b,c\nx,y,z\n", "skip 2; a, b, c, 1 good"},
 	})

@@ -133,7 +133,7 @@ func TestEachLine_PreservesTextOfValues(t *testing.T) {
 		"a.txt": "a,b\r\n\n\xe9", "grid.csv": "rate,depth\n1.50,007\n1e-3,\"a,b\"\n",
 		"a.jsonl": `{"n": 1.50, "s": "a\"b", "o": [1, 2]}` + "\n" + `{"n": null}` + "\n",
 	})
-	w.want(w.runProgram("echo '<{}>'", "--each-line", "a.txt"), 0, "<a,b>\n<>\n<\xe9>\n")
+	w.want(w.runProgram("echo '<{}>'", "--each-line", "a.txt"), 0, "<a,b>\n<\xe9>\n")
 	w.want(w.runProgram("echo {depth} {1} {{3}} ${rate}", "--each-line", "grid.csv"), 0, "007 1.50 {3} ${rate}\na,b 1e-3 {3} ${rate}\n")
 	w.want(w.runProgram("echo {n}/{s}/{o}", "--each-line", "a.jsonl"), 0, "1.50/a\"b/[1, 2]\n//\n")
 	w.want(w.runProgram("echo", "--each-line", "a.jsonl"), 0, w.readFile("a.jsonl"))

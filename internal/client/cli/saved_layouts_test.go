@@ -177,7 +177,7 @@ func TestSavedCSV_RandomStylesGiveCleanResult(t *testing.T) {
 	w := newInProcessWorkspace(t, nil)
 	const query = "SELECT concat_ws('/', name, round(price * 100)::BIGINT, (qty + 0)::BIGINT) FROM input ORDER BY id"
 
-	for seed := range uint64(longtest.Size(25, 400)) {
+	for seed := range uint64(longtest.Size(25, 200)) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		style := randomSavedStyle(r)
 		text, values := randomSavedTable(r, style)

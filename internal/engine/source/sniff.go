@@ -235,7 +235,8 @@ func (s *sniffer) sniffFile(i int) error {
 
 // sniffText completes a file's traits from its first bytes, which are UTF-8 if the file is text.
 func (s *sniffer) sniffText(f *workpb.Fragment, t *fileTraits, head []byte, isSampled bool) (err error) {
-	if t.endsLinesInCR, err = s.detectCarriageReturns(f, t, head); err != nil {
+	t.endsLinesInCR, err = s.detectCarriageReturns(f, t, head)
+	if err != nil {
 		return err
 	}
 

@@ -25,7 +25,8 @@ import (
 func DetectDialect(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o source.Options) (*workpb.Plan, error) {
 	o.OnNote = nil
 	o.SniffEveryObject = true
-	in := &Input{Request: Request{Source: src, FileOptions: o, LastRunSchema: o.PreviousRunSchema}, plan: &workpb.Plan{Fragments: fragments}}
+	request := Request{Source: src, FileOptions: o, LastRunSchema: o.PreviousRunSchema}
+	in := &Input{Request: request, plan: &workpb.Plan{Fragments: fragments}}
 	hasRecords, err := in.detectDialect(ctx)
 	switch {
 	case err != nil:

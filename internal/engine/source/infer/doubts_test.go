@@ -83,7 +83,7 @@ func TestInferSchema_WarnsAboutAmbiguousGuesses(t *testing.T) {
 		{strings.Repeat("remark\n", 12) + "id,name\n1,Ann\n", "", skip(12), ""},
 		{"name\nAnn\nBo\nCy\n\nSmith, John\nLee, Ann\n", "", "", ""},
 		{"id,name\n1,Ann\n\n2,Bo\n\n3,Cy\n", "", "", ""},
-		{"id,name\n1,Ann\n2,Bo\n\nid,name\n3,Cy\n", "", header, ""},
+		{"id,name\n1,Ann\n2,Bo\n\nid,name\n3,Cy\n", "", "", "BIGINT, VARCHAR"},
 		{"full name\nAnn Lee\nBo Ek\n", "", "", ""},
 		{"2026-01-02 10:00:00\n2026-01-03 10:00:00\n", "", "", ""},
 

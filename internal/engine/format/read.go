@@ -96,9 +96,6 @@ func (r ReadRequest) warnAboutAlteredRows(batch *textreader.Batch) {
 	if batch.DroppedSurplusFields {
 		r.OnNote(note.SurplusFields.New())
 	}
-	for _, file := range batch.FilesWithRepeatedHeader {
-		r.OnNote(note.RepeatedHeader.New("file", cmp.Or(file, "the input")))
-	}
 	for _, name := range batch.ColumnsWithDroppedNanos {
 		r.OnNote(note.ChangedOnRead.New("column", protocol.Truncate(name, maxNameBytesInNote),
 			"change", "has nanoseconds, and is read in microseconds; to keep them, declare TIMESTAMP_NS with --types"))

@@ -289,9 +289,6 @@ var (
 	SurplusFields = defineKind("surplus_fields", Warning,
 		"left out the last fields of records that have more fields than the table has columns: if the CSV is read strictly, "+
 			"they are bad records")
-	RepeatedHeader = defineKind("repeated_header", Warning,
-		"$file repeats its header, as if several files were joined by cat, and such a line is read "+
-			"as a row: pass the original files separately, or remove those lines")
 	RepeatedFiles     = defineKind("repeated_files", Warning, "$files $file: a file is read each time that the input names it")
 	IncompleteOutputs = defineKind("incomplete_outputs", Notice,
 		"the outputs lack the bad records, and --skip-existing treats these outputs as complete: to regenerate an output, delete it first")

@@ -91,9 +91,6 @@ var acceptedLosses = []lossGroup{
 	{"A job reads what its account may see.", []*Kind{RowSecurity}},
 	{"A watermark can follow only the times that the records have.", []*Kind{StreamTimeless, StreamFutureTimes, TimeAfterFilter}},
 	{"A mount or a clock is wrong, which Millrace can't tell from a correct one.", []*Kind{HostPassedOver, CursorAhead}},
-	{"The types of text are inferred from a sample, and the job doesn't stop for a value that has two readings.", []*Kind{
-		RepeatedHeader,
-	}},
 	{"A stream keeps running with the columns, windows and files that it has, and doesn't hold back what misses them.", []*Kind{
 		DroppedLate, StreamLate, StreamInput, UnknownField, UnknownFieldsSum, TableLacksColumn, PartsReplaced, LostWhileWaiting,
 		StreamSharedCSV, JoinReorders, StaleRows, StoppedClock,

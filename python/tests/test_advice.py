@@ -43,11 +43,11 @@ def test_remedy_is_shown_as_keyword_argument(tmp_path):
     assert [record["day"] for record in mill.read(path)] == ["01/02/2026", "01/03/2026", "01/04/2026"]
 
     query = "SELECT max(month(day)) AS month FROM input"
-    with pytest.raises(mill.MillraceError, match="add csv_date_format='%m/%d/%Y'"):
+    with pytest.raises(mill.JobError, match="add csv_date_format='%m/%d/%Y'"):
         list(mill.read(path).sql(query))
     assert list(mill.read(path, csv_date_format="%m/%d/%Y").sql(query)) == [{"month": 1}]
 
     query = "SELECT max(n) AS n FROM input"
-    with pytest.raises(mill.MillraceError, match=r"add csv_null=\['N/A', '-'\]"):
+    with pytest.raises(mill.JobError, match=r"add csv_null=\['N/A', '-'\]"):
         list(mill.read(path).sql(query))
     assert list(mill.read(path, csv_null=["N/A", "-"]).sql(query)) == [{"n": 1}]

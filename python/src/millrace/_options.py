@@ -323,7 +323,11 @@ def to_options(flags: Sequence[str]) -> dict[str, Any]:
             return {}
         if "Mapping" in kind:
             key, _, value = text.rpartition("=")
-            options.setdefault(name, {})[key] = value
+            if options.setdefault(name, {}).setdefault(key, value) != value:
+                return {}  # a mapping can't repeat a key
+        elif name in options:
+            earlier = options[name]
+            options[name] = [*earlier, text] if isinstance(earlier, list) else [earlier, text]
         elif "bool" in kind:
             options[name] = text == "true"
         else:

@@ -68,7 +68,9 @@ func ResolveProgramDoubts(ctx context.Context, job *workpb.JobContext, deps Deps
 }
 
 // traceProgramColumn follows one doubtful column of a program's output through a chain of queries.
-func (p *planner) traceProgramColumn(ctx context.Context, queries []string, input []*workpb.Column, c *textreader.Column) (sqlsplit.Use, error) {
+func (p *planner) traceProgramColumn(
+	ctx context.Context, queries []string, input []*workpb.Column, c *textreader.Column,
+) (sqlsplit.Use, error) {
 	use := sqlsplit.UsedAsText
 	copies := []sqlsplit.DoubtfulColumn{{Name: c.Name, Doubt: infer.ClassifyDoubt(c)}}
 	for _, query := range queries {

@@ -116,7 +116,8 @@ func New(explained *workpb.ExplainJobResponse, src *pb.Source, bytes int64) *Inp
 	}
 	for _, c := range plan.GetResultColumns() {
 		c = cmp.Or(inputColumnsByName[c.GetName()], c)
-		in.Columns = append(in.Columns, Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: c.GetTimeFormat(), IsDoubtful: c.GetDoubtful()})
+		column := Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: c.GetTimeFormat(), IsDoubtful: c.GetDoubtful()}
+		in.Columns = append(in.Columns, column)
 	}
 
 	in.DistinctIsExact = bytes <= maxExactDistinctBytes

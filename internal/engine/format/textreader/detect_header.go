@@ -2,7 +2,6 @@ package textreader
 
 import (
 	"bytes"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -201,10 +200,6 @@ func (l *sampleLayout) majorityValueClass(values []string) valueClass {
 	return classText
 }
 
-// separatedNumberPattern matches numbers with a decimal comma or thousands separators. The header is detected before
-// the notation of the numbers is known.
-var separatedNumberPattern = regexp.MustCompile(`^-?(\d+,\d+|\d{1,3}([.,]\d{3})+([.,]\d+)?)$`)
-
 func (l *sampleLayout) classifyValue(text string) valueClass {
 	value := bytes.TrimSpace([]byte(text))
 	normalized, _ := l.normalizeNumber(nil, value)
@@ -212,7 +207,7 @@ func (l *sampleLayout) classifyValue(text string) valueClass {
 	_, isBoolean := parseBoolean(value, false)
 
 	switch {
-	case isNumber || isInfOrNaN(value) || separatedNumberPattern.Match(value):
+	case isNumber || isInfOrNaN(value) || HasNumberSeparators(value):
 		return classNumber
 	case isBoolean && bytes.ContainsAny(value, "tfTF") && len(value) == 1:
 		return classBooleanLetter

@@ -10,7 +10,6 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -55,12 +54,6 @@ func (p *planner) chooseGoResultRules(context.Context) error {
 func (b *stageBuilder) goFunctionForOutput(info function.Info) function.Info {
 	if b.plan.GetFollowsGoJson() || info.Flat == nil {
 		return info
-	}
-	for _, c := range info.Flat.ResultColumns {
-		if format.FindColumn(info.ResultColumns, c.GetName()) == nil {
-			b.addNote(note.ChangedOnWrite.New("column", c.GetName(), "change",
-				"is written as in the output's earlier rows, although a json tag excludes or nests it: to apply the tag, start a new output"))
-		}
 	}
 	return *info.Flat
 }

@@ -6,8 +6,10 @@ import (
 	"reflect"
 	"slices"
 	"strings"
+	"unsafe"
 
 	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
 
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -111,19 +113,22 @@ func (f structField) columnName() (name string, mayBeOmitted, ok bool) {
 
 // flatStructColumns returns a struct's columns by Go's own rules for embedding: every embedded struct contributes its
 // fields, whatever its tag says. Stored plans and existing outputs have these columns, so they must never change. The
-// result is nil if the struct has no such form.
+// columns of a struct that its tag excludes are NULL. The result is nil if the struct has no such form.
 func flatStructColumns(t reflect.Type) (columns []fieldColumn) {
 	for _, f := range reflect.VisibleFields(t) {
 		if !hasFlatColumn(f) {
 			continue
 		}
-		for depth := 1; depth < len(f.Index); depth++ {
-			if t.FieldByIndex(f.Index[:depth]).Type.Kind() == reflect.Pointer {
-				return nil
-			}
-		}
 
 		c := newFieldColumn(t, structField{StructField: f})
+		for depth := 1; depth < len(f.Index); depth++ {
+			switch embedded := t.FieldByIndex(f.Index[:depth]); {
+			case embedded.Type.Kind() == reflect.Pointer:
+				return nil
+			case embedded.Tag.Get("json") == "-":
+				c.appendValue = func(to array.Builder, _ unsafe.Pointer) error { to.AppendNull(); return nil }
+			}
+		}
 		if slices.ContainsFunc(columns, func(other fieldColumn) bool { return sqlname.Equal(other.name, c.name) }) {
 			return nil
 		}

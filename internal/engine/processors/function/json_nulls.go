@@ -8,8 +8,6 @@ import (
 	"reflect"
 	"slices"
 	"strings"
-
-	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
 // encoding/json ignores a null that is meant for a number, a boolean or a time, so a function would take it for zero.
@@ -109,11 +107,11 @@ func (r *nullRule) findNullInElement(value []byte) (path string, isFound bool) {
 	return r.elements.findNull(value)
 }
 
-// findNullInMember prefers the field with exactly this key, as encoding/json does, and otherwise ignores ASCII case.
+// findNullInMember matches keys as encoding/json does: it prefers the exact key, and otherwise ignores case.
 func (r *nullRule) findNullInMember(key, value []byte) (path string, isFound bool) {
 	at := slices.IndexFunc(r.fields, func(f fieldNullRule) bool { return f.key == string(key) })
 	if at < 0 {
-		at = slices.IndexFunc(r.fields, func(f fieldNullRule) bool { return sqlname.Equal(f.key, string(key)) })
+		at = slices.IndexFunc(r.fields, func(f fieldNullRule) bool { return bytes.EqualFold([]byte(f.key), key) })
 	}
 	if at < 0 {
 		return r.findNullInElement(value)

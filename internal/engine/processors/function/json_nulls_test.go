@@ -29,6 +29,7 @@ type nullableOrder struct {
 	Lines    []nullableLine
 	Counts   map[string]int `json:",omitempty"`
 	Optional []*int
+	Über     int
 	*nullableLine
 }
 
@@ -36,7 +37,7 @@ func TestJSONNull_IsBadRecordIfItWouldBecomeZero(t *testing.T) {
 	f := Map("f", func(context.Context, nullableOrder, func(string)) error { return nil })
 	for line, wantPath := range map[string]string{
 		`{"Cents":null}`: "Cents", `{ "text" : "}\"", "cents" : null }`: "cents", `{"\u0043ents":null}`: "Cents", `{"Paid":null}`: "Paid",
-		`{"At":null}`: "At", `{"quoted":null}`: "quoted", `{"quoted":"null"}`: "quoted", `{"Counts":{"a":1,"b":null}}`: "Counts.b",
+		`{"über":null}`: "über", `{"At":null}`: "At", `{"quoted":null}`: "quoted", `{"quoted":"null"}`: "quoted", `{"Counts":{"a":1,"b":null}}`: "Counts.b",
 		`{"Lines":[{},{"Next":{"Next":null,"Price":null}}]}`: "Lines[1].Next.Price",
 
 		`{}`: "", `{"Pointer":null,"empty":null,"zero":null,"Ignored":null,"unknown":{"Cents":null}}`: "", `{"Text":"\"Cents\":null"}`: "",

@@ -135,7 +135,10 @@ func TestFlatColumns_OmitValuesOfExcludedStruct(t *testing.T) {
 		Name  string
 		Login `json:"-"`
 	}
-	f := Map("f", func(_ context.Context, line string, emit func(row)) error { emit(row{line, Login{"secret"}}); return nil })
+	f := Map("f", func(_ context.Context, line string, emit func(row)) error {
+		emit(row{line, Login{"secret"}})
+		return nil
+	})
 	out, _, err := runPhase(t, *f.flat, mapPhase, linesInput("ann\n"))
 	if got := fmt.Sprint(out.rows()); err != nil || len(f.flat.info.ResultColumns) != 2 || !strings.Contains(got, "ann") || strings.Contains(got, "secret") {
 		t.Errorf("got %s, %v", got, err)

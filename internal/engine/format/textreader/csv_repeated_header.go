@@ -26,9 +26,15 @@ var (
 // CheckRepeatedHeader reports whether a CSV record repeats the header, which gave the column names. Such a record is to
 // be skipped, unless there is an error, which makes it a bad record.
 func (d *Dialect) CheckRepeatedHeader(record []byte, names []string) (isHeader bool, err error) {
-	if !d.Header {
+	if !d.Header || len(names) == 0 {
 		return false, nil
 	}
+	// Most records can be ruled out without splitting them. A quote is escaped in the record, so ignore what follows it.
+	name, _, _ := strings.Cut(names[firstNamedField(names)], string(d.Quote))
+	if !strings.Contains(unsafeString(record), name) && !strings.HasPrefix(name, unnamedColumnPrefix) {
+		return false, nil
+	}
+
 	record, hasMark := bytes.CutPrefix(record, []byte(bom.UTF8))
 	fields, _ := d.SplitFields(record)
 	if len(fields) != len(names) || !slices.Equal(headerToColumnNames(slices.Clone(fields)), names) {
@@ -56,12 +62,16 @@ func (d *Dialect) isOrdinaryRecord(fields []string) bool {
 	return !slices.ContainsFunc(fields, func(field string) bool { return strings.TrimSpace(field) != "" && !d.IsNumber(field) })
 }
 
+// firstNamedField returns the index of the first field that has its name from the header, or 0 if none has.
+func firstNamedField(names []string) int {
+	return max(slices.IndexFunc(names, func(name string) bool { return !strings.HasPrefix(name, unnamedColumnPrefix) }), 0)
+}
+
 // removeRepeatedHeaders removes the rows that repeat the header from the field table of a text. It runs for all rows,
-// so it first looks at only one field: the first that has its name from the header.
+// so it first looks at only one field.
 func (d *Decoder) removeRepeatedHeaders(text []byte) {
 	s := &d.csv
-	isFromHeader := func(name string) bool { return !strings.HasPrefix(name, unnamedColumnPrefix) }
-	field := max(slices.IndexFunc(s.fieldNames, isFromHeader), 0)
+	field := firstNamedField(s.fieldNames)
 	name := []byte(s.fieldNames[field])
 	c := d.columnCells(field)
 	nameHasQuote := bytes.IndexByte(name, c.Quote) >= 0

@@ -373,3 +373,12 @@ func TestBatchFunction_FailsOnInputError(t *testing.T) {
 	_, _, err := runPhase(t, f, mapPhase, in)
 	requireFailure(t, err, pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING)
 }
+
+func TestTextRecords_SkipRepeatedHeaderAndBlankLinesOfCSV(t *testing.T) {
+	f := Map("f", func(_ context.Context, line string, emit func(string)) error { emit(line); return nil })
+	in := fileInput(t, "a.csv", "city,amount\nGraz,9\n   \ncity,amount\ncity,10\n")
+	in.IsCSVHeaderProven = true
+	if out, _, err := runPhase(t, f, mapPhase, in); err != nil || out.text.String() != "Graz,9\ncity,10\n" {
+		t.Errorf("got %q, %v", out.text.String(), err)
+	}
+}

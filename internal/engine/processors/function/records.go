@@ -206,7 +206,8 @@ func (s *attemptState) readText(ctx context.Context, mayRetain bool, each func(l
 type textRecordReader struct {
 	*readProgress
 	dialect          *text.Dialect
-	mayRetainRecords bool // the function may retain records, so buffers are never reused
+	fieldNames       []string // the current file's fields, if it is CSV
+	mayRetainRecords bool     // the function may retain records, so buffers are never reused
 	handleRecord     func(record []byte) error
 	unusedBuffer     []byte // memory for the next block
 	nextBufferBytes  int    // the size of the next buffer, in bytes
@@ -220,6 +221,11 @@ func (r *textRecordReader) nextBuffer() []byte {
 }
 
 func (r *textRecordReader) readPart(part processor.Part) error {
+	r.fieldNames = part.CSVHeaderNames
+	if r.fieldNames == nil && r.dialect.Format == text.CSV {
+		r.fieldNames = format.ColumnNames(r.attempt.in.Columns)
+	}
+
 	for block, err := range format.ReadTextBlocks(r.ctx, part, r.dialect, r.nextBuffer) {
 		if err != nil {
 			return cmp.Or(context.Cause(r.ctx), err)
@@ -245,14 +251,22 @@ func (r *textRecordReader) readPart(part processor.Part) error {
 	return nil
 }
 
-// readBlock passes each record to the function, except for comments and records with an unclosed quote.
+// readBlock passes each record to the function. In CSV, it leaves out the lines that a query wouldn't read as rows.
 func (r *textRecordReader) readBlock(block text.Block) (err error) {
 	for attempt := r.attempt; len(block.Text) > 0; {
 		before := len(block.Text)
 		attempt.currentLine, attempt.currentOffset = block.PopRecord(r.dialect)
 		r.unreportedBytes += int64(before - len(block.Text))
+
+		var isHeader bool
+		var headerErr error
+		if r.fieldNames != nil {
+			isHeader, headerErr = r.dialect.CheckRepeatedHeader(attempt.currentLine, r.fieldNames)
+		}
 		switch {
-		case r.dialect.IsComment(attempt.currentLine):
+		case headerErr != nil:
+			err = r.finishRecord(&BadRecord{headerErr.Error()})
+		case isHeader, r.dialect.IsComment(attempt.currentLine), len(r.fieldNames) > 1 && r.dialect.IsBlankLine(attempt.currentLine):
 		case r.dialect.HasUnclosedQuote(attempt.currentLine):
 			err = r.finishRecord(&BadRecord{"a quote is never closed"})
 		default:

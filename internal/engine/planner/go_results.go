@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -66,7 +67,36 @@ func (b *stageBuilder) passesFileContent(info function.Info) bool {
 	if b.lastOutput.isUnreadSource {
 		return b.plan.GetFormat() == pb.Format_FORMAT_FILES
 	}
-	return sameColumns(b.lastOutput.columns, source.FilesFormatColumns(true)) // such as a query that selects some files
+	// A query may have selected some of the files, or some of their columns.
+	isOtherColumn := func(c *workpb.Column) bool {
+		return format.FindColumn(source.FilesFormatColumns(true), c.GetName()).GetType() != c.GetType()
+	}
+	return format.FindColumn(b.lastOutput.columns, source.ContentColumn) != nil && !slices.ContainsFunc(b.lastOutput.columns, isOtherColumn)
+}
+
+// jsonLacksPathColumn reports whether the source is JSON, and a field of the function's records is a column that comes
+// from the files' paths.
+func (b *stageBuilder) jsonLacksPathColumn(info function.Info) bool {
+	isInPath := func(field *workpb.Column) bool { return len(b.source.inferred.PartitionValues(field.GetName())) > 0 }
+	return b.plan.GetFormat() == pb.Format_FORMAT_JSON && b.source.inferred.HasPathColumns() && slices.ContainsFunc(info.InputColumns, isInPath)
+}
+
+// checkBytesColumns refuses to pass a JSON source's string through a query to a field of bytes. Without the query, the
+// field would decode Base64, so the query must say what it means.
+func (b *stageBuilder) checkBytesColumns(name string, info function.Info) error {
+	if b.lastOutput.isUnreadSource || b.plan.GetFormat() != pb.Format_FORMAT_JSON || !b.plan.GetFollowsGoJson() {
+		return nil
+	}
+	for _, field := range info.InputColumns {
+		isTextIn := func(columns []*workpb.Column) bool {
+			return format.FindColumn(columns, field.GetName()).GetType() == "VARCHAR"
+		}
+		if field.GetType() == "BLOB" && isTextIn(b.source.columns) && isTextIn(b.lastOutput.columns) {
+			return processor.Fatal("function %s: the column %s is a string of JSON, so its field, a []byte, could receive either the text or "+
+				"the Base64 in it: select from_base64(%[2]s) or encode(%[2]s)", name, jobspec.QuoteIdentifierIfNeeded(field.GetName()))
+		}
+	}
+	return nil
 }
 
 // needsOwnParquetDecoder reports whether a function must read the source without DuckDB, which would drop nanoseconds
@@ -211,5 +241,15 @@ func (b *stageBuilder) conformResultToExistingFiles(ctx context.Context, step *w
 	b.lastOutput.columns = written
 	err := b.conformToExistingFiles(ctx, step)
 	b.lastOutput.columns = declared
-	return err
+	if err != nil {
+		return err
+	}
+
+	for _, c := range written {
+		if old := format.FindColumn(step.GetExisting().GetColumns(), c.GetName()); old != nil && old.GetName() != c.GetName() {
+			return processor.Fatal("the key %.100q is spelled %.100q in the folder, so readers would see two columns: "+
+				"use that spelling in the field's json tag", c.GetName(), old.GetName())
+		}
+	}
+	return nil
 }

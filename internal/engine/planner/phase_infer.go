@@ -203,6 +203,9 @@ func (in *input) inferColumnTypes(ctx context.Context) (next *workpb.Plan, _ err
 	if err != nil {
 		return nil, err
 	}
+	if format.FindColumn(t.Columns, format.JSONRowColumn) != nil {
+		return nil, processor.Fatal("the input has a column named %s, which is a reserved name: rename it in the input", format.JSONRowColumn)
+	}
 	// pruneContentForUserCode may have removed the content column.
 	if in.fileListingColumns() != nil && format.FindColumn(in.scanPlan.GetColumns(), source.ContentColumn) == nil {
 		t.Columns = withoutContentColumn(t.Columns)

@@ -424,18 +424,22 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	if err != nil {
 		return err
 	}
+	if info.IsKeyed && b.spec.GetFollow() != nil {
+		return processor.Fatal("function %s combines the values of all input, which never ends in a stream: "+
+			"emit them with a worker.Map, and add a query with GROUP BY", s.GetFunction())
+	}
 	info = b.goFunctionForOutput(info)
 
 	if info.InputColumns != nil && b.canConvertProgramOutput(pb.Format_FORMAT_JSON) {
 		b.collectIfFormatUndeclared()
 		b.convertProgramOutput(pb.Format_FORMAT_JSON)
 	}
-	if err := b.checkInterfaceColumns(s.GetFunction(), info); err != nil {
+	if err := cmp.Or(b.checkInterfaceColumns(s.GetFunction(), info), b.checkBytesColumns(s.GetFunction(), info)); err != nil {
 		return err
 	}
 	needsRecords := info.InputColumns != nil && b.lastOutput.format != pb.Format_FORMAT_JSON && !b.needsOwnParquetDecoder(info)
-	needsReader := b.lastOutput.isUnreadSource && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0)
-	readsBase64 := needsReader && b.plan.GetDocuments() && b.plan.GetFollowsGoJson()
+	needsReader := b.lastOutput.isUnreadSource && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0 || b.jsonLacksPathColumn(info))
+	readsBase64 := needsReader && b.plan.GetFormat() == pb.Format_FORMAT_JSON && b.plan.GetFollowsGoJson()
 	if needsRecords || needsReader {
 		if err := b.convertToRecords(ctx, info.ReadTypeForColumn); err != nil {
 			return err

@@ -150,3 +150,21 @@ func TestDoubtfulColumns_SumDoesNotHideOtherUsesOfProgramOutput(t *testing.T) {
 	w.wantDoubtError(run("SELECT max(price), sum(v) FROM input"), "price")
 	w.want(run("SELECT count(price) AS n, round(sum(v), 1) AS s FROM input"), 0, "n,s\n3,10.1\n")
 }
+
+func TestDoubtfulColumns_SumDoesNotMergeVersionsOfProgramOutput(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, doubtfulFiles)
+	run := func(queries ...string) commandResult {
+		args := []string{"run", "--command", "cat", "hosts.csv"}
+		for _, query := range queries {
+			args = append(args, "--sql", query)
+		}
+		return w.run("", args...)
+	}
+	w.wantDoubtError(run("SELECT sum(python) FROM input GROUP BY python"), "python")
+	w.wantDoubtError(run("FROM input WHERE python = '3.10'", "SELECT sum(python) FROM input"), "python")
+
+	const totals = "SELECT count(python) AS n, round(sum(python), 1) AS s FROM input"
+	w.want(run("FROM input WHERE python IS NOT NULL", totals), 0, "n,s\n4,13.2\n")
+	w.want(run("SELECT count(DISTINCT python) AS n, round(sum(CAST(python AS DOUBLE)), 1) AS s FROM input"), 0, "n,s\n3,13.2\n")
+}

@@ -21,6 +21,8 @@ func TestParams_RefuseToOrderNumbersAsText(t *testing.T) {
 		"SELECT s FROM 'a.csv' ORDER BY CASE WHEN n = 9 THEN $a ELSE $b END",
 		"WITH x AS (SELECT $a v), y AS (SELECT $b w) FROM x JOIN y ON v < w",
 		"SELECT $a < $a, (SELECT $a) < $b",
+		"SELECT max(v) < $b FROM (SELECT $a v)",
+		"SELECT list_transform([1], x -> x > 0 AND $a < $b)",
 		"CREATE MACRO smaller(x, y) AS least(x, y); SELECT smaller($a, $b)",
 	} {
 		w.want(w.run("", run(query)...), 1, "", "$a and $b look like numbers", "$a::DOUBLE")

@@ -31,7 +31,8 @@ func (b *stageBuilder) recordQueryOfProgramOutput(query string) {
 }
 
 // ResolveProgramDoubts fails if a chain of queries computes with a doubtful column of a program's output. The argument
-// columns describes that output. A column of possible versions becomes a DOUBLE if the queries sum it.
+// columns describes that output. A column of possible versions becomes a DOUBLE if the queries sum it, and don't
+// need its text.
 func ResolveProgramDoubts(ctx context.Context, job *workpb.JobContext, deps Deps, queries []string, columns []textreader.Column) error {
 	p := newPlanner(job, deps)
 	defer p.close()
@@ -80,6 +81,7 @@ func (p *planner) traceProgramColumns(ctx context.Context, queries []string, col
 			uses[origins[i]] = max(uses[origins[i]], use)
 		}
 	}
+	var spelled []int // the indexes of the columns whose text matters
 	for _, query := range queries {
 		trace, err := sqlsplit.TraceDoubts(ctx, p.sqlEngine, query, p.queryInputTable(input), nil, copies)
 		if err != nil {
@@ -87,6 +89,9 @@ func (p *planner) traceProgramColumns(ctx context.Context, queries []string, col
 		}
 		record(trace.Computed, sqlsplit.Computed)
 		record(trace.Summed, sqlsplit.OnlySummed)
+		for _, i := range trace.Spelled {
+			spelled = append(spelled, origins[i])
+		}
 
 		// If the query is invalid for another reason, its own step reports that.
 		split, err := sqlsplit.Split(ctx, p.sqlEngine, trace.Query, p.queryInputTable(input))
@@ -106,8 +111,8 @@ func (p *planner) traceProgramColumns(ctx context.Context, queries []string, col
 		}
 	}
 
-	// A column can't be a number for a sum, and keep its text for the result.
-	for _, i := range origins {
+	// A column can't be a number for a sum, and keep its text for another expression or for the result.
+	for _, i := range slices.Concat(spelled, origins) {
 		if uses[i] == sqlsplit.OnlySummed {
 			uses[i] = sqlsplit.Computed
 		}

@@ -37,6 +37,9 @@ type ColumnUses struct {
 	// are indexes into `in`.
 	onExpression func(e jsonObject, in []columnID)
 	textTracing  textTracing
+	// findsCastsByLocation means that the plan comes straight from a query's text, so that an explicit cast has another
+	// location than its operand. Otherwise, the explicit casts are the TRY_CASTs.
+	findsCastsByLocation bool
 	// copiedExpressions are the expressions that the trace has reached with TextCopied.
 	copiedExpressions []jsonObject
 }
@@ -207,7 +210,9 @@ func (u *ColumnUses) traceOperatorColumn(o *operator, index int, use fieldUse) {
 	case o.name == "EXPRESSION_GET":
 		rows, _ := o.planJSON["expressions"].([]any)
 		for _, row := range rows {
-			u.traceExpression(row.([]any)[index], o.inputColumns, use)
+			if cells, _ := row.([]any); index < len(cells) {
+				u.traceExpression(cells[index], o.inputColumns, use)
+			}
 		}
 	// The input of a PIVOT consists of the groups' keys, a list for each aggregate, and a list of the new columns' names.
 	case o.name == "PIVOT":
@@ -263,7 +268,9 @@ func (u *ColumnUses) traceExpression(v any, in []columnID, use fieldUse) {
 func (p *Plan) referencedColumn(e jsonObject, in []columnID) (_ columnID, isReference bool) {
 	switch stringField(e, "expression_class") {
 	case "BOUND_REF":
-		return in[jsonInt(e["index"])], true
+		if index := jsonInt(e["index"]); index < len(in) {
+			return in[index], true
+		}
 	case "BOUND_COLUMN_REF":
 		binding := objectField(e, "binding")
 		for _, id := range in {

@@ -1,6 +1,7 @@
 package logicalplan
 
 import (
+	"cmp"
 	"regexp"
 	"slices"
 	"strings"
@@ -15,7 +16,7 @@ import (
 //
 // a and b are TextInterpreted, d is TextComparedWithDate, and c has no TextUse.
 //
-// The plan doesn't say which casts the user wrote. The caller must therefore bind those as TRY_CAST.
+// The plan of a rewritten query doesn't say which casts the user wrote. The caller must therefore bind those as TRY_CAST.
 
 // TextUse is a set of ways in which a query depends on what a text stands for.
 type TextUse uint8
@@ -29,6 +30,8 @@ const (
 	TextComparedWithNumber
 	// TextCopied means that the text can become the value whose origins are being traced.
 	TextCopied
+	// textSpellingIgnored means that the text is only counted, cast to a number, or passed on to the result.
+	textSpellingIgnored
 )
 
 // textTracing says which TextUses a trace follows.
@@ -41,7 +44,14 @@ const (
 )
 
 // TextUses is like ColumnUses, and also finds the TextUse of each column.
-func (p *Plan) TextUses() *ColumnUses { return p.newTextTrace(tracesAllText).traceResult() }
+func (p *Plan) TextUses() *ColumnUses {
+	u := p.newTextTrace(tracesAllText)
+	u.traceRowDependencies(p.root)
+	for _, id := range p.root.outputColumns {
+		u.traceColumn(id, fieldUse{kind: UseCopied, text: textSpellingIgnored})
+	}
+	return u
+}
 
 // CopiesInResultColumn marks as TextCopied the columns whose values can appear unchanged in a column of the result.
 func (p *Plan) CopiesInResultColumn(index int) *ColumnUses {
@@ -69,6 +79,14 @@ func (u *ColumnUses) TextUse(table, column int) (use TextUse) {
 	return use
 }
 
+// ReadsSpelling reports whether the query can tell two spellings of a number, such as 3.1 and 3.10, apart in a table's
+// column. Copying the column to the result doesn't count.
+func (u *ColumnUses) ReadsSpelling(table, column int) bool {
+	ids := u.plan.columnsByTable[table]
+	readsSpelling := func(d fieldUse) bool { return d.text != textSpellingIgnored }
+	return column < len(ids) && slices.ContainsFunc(u.usesByColumn[ids[column]], readsSpelling)
+}
+
 var (
 	// orderingFunctions compare the values of their arguments by order.
 	orderingFunctions = strings.Fields(`min max least greatest median quantile quantile_disc approx_quantile reservoir_quantile
@@ -76,12 +94,13 @@ var (
 	// pickingFunctions return the first argument of the row in which the second argument is least or greatest.
 	pickingFunctions = strings.Fields(`arg_min arg_max argmin argmax min_by max_by
 		arg_min_null arg_max_null arg_min_nulls_last arg_max_nulls_last`)
-	// carryingFunctions return values of their arguments, alone or inside a nested value. Trimming counts too, because
-	// it doesn't change how a text is read.
-	carryingFunctions = strings.Fields(`first last any_value arbitrary mode approx_top_k list array_agg
-		list_value list_pack array_value unpivot_list row trim ltrim rtrim
-		OPERATOR_COALESCE OPERATOR_TRY BOUND_UNNEST
+	// passingFunctions return one of their arguments' values, and look at most at whether it is NULL.
+	passingFunctions = strings.Fields(`first last any_value arbitrary OPERATOR_COALESCE OPERATOR_TRY
 		WINDOW_LAG WINDOW_LEAD WINDOW_FIRST_VALUE WINDOW_LAST_VALUE WINDOW_NTH_VALUE WINDOW_FILL`)
+	// carryingFunctions are the other functions that return values of their arguments, alone or inside a nested value.
+	// Trimming counts too, because it doesn't change how a text is read.
+	carryingFunctions = strings.Fields(`mode approx_top_k list array_agg list_value list_pack array_value unpivot_list row
+		trim ltrim rtrim BOUND_UNNEST`)
 	// listAggregateFunctions apply the aggregate that their second argument names to a list.
 	listAggregateFunctions = strings.Fields(`list_aggr list_aggregate array_aggr array_aggregate aggregate`)
 	// membershipFunctions search their first argument, if it is a list, for the second.
@@ -104,7 +123,10 @@ func (u *ColumnUses) operandUse(parent jsonObject, key string, index int, in []c
 	case key == "when_expr":
 	case class == "", class == "BOUND_CASE", key == "default_expr":
 		return use
-	case class == "BOUND_CAST" && parent["try_cast"] == true:
+	case class == "BOUND_CAST" && u.isExplicitCast(parent):
+		if slices.Contains([]string{"DOUBLE", "FLOAT", "DECIMAL"}, stringField(objectField(parent, "return_type"), "id")) {
+			return fieldUse{text: textSpellingIgnored}
+		}
 	case class == "BOUND_CAST" && holdsText(parent):
 		return use
 	case class == "BOUND_CAST":
@@ -119,21 +141,42 @@ func (u *ColumnUses) operandUse(parent jsonObject, key string, index int, in []c
 	return fieldUse{}
 }
 
+func (u *ColumnUses) isExplicitCast(cast jsonObject) bool {
+	if u.findsCastsByLocation {
+		return cast["query_location"] != objectField(cast, "child")["query_location"]
+	}
+	return cast["try_cast"] == true
+}
+
+// calledFunction returns the name of a function or an aggregate, or the type of an operator. For a call such as
+// list_aggr(l, 'max'), it returns the name of the aggregate.
+func calledFunction(call jsonObject) (name string, isListAggregate bool) {
+	name = cmp.Or(stringField(call, "name"), stringField(call, "type"))
+	if arguments := objectsField(call, "children"); slices.Contains(listAggregateFunctions, name) && len(arguments) > 1 {
+		return strings.ToLower(constantText(arguments[1])), true
+	}
+	return name, false
+}
+
 // argumentUse is like operandUse, for an argument of a function, an aggregate or an operator such as IN.
 func (u *ColumnUses) argumentUse(call jsonObject, index int, in []columnID, use fieldUse) fieldUse {
 	arguments, _ := call["children"].([]any)
-	isNested := isNestedArgument(call, index)
-	name := stringField(call, "name")
-	if name == "" {
-		name = stringField(call, "type")
-	} else if slices.Contains(listAggregateFunctions, name) && len(arguments) > 1 {
-		name = strings.ToLower(constantText(objectsField(call, "children")[1]))
-		isNested = false
+	name, isListAggregate := calledFunction(call)
+	isDistinct := call["aggregate_type"] == "DISTINCT" || call["distinct"] == true
+	switch {
+	case name == "count" && !isDistinct, name == "OPERATOR_IS_NULL", name == "OPERATOR_IS_NOT_NULL":
+		return fieldUse{text: textSpellingIgnored}
+	case slices.Contains(passingFunctions, name), slices.Contains(pickingFunctions, name) && index == 0:
+		return use
 	}
 
+	use.text &^= textSpellingIgnored
+	isNested := isNestedArgument(call, index) && !isListAggregate
 	searchesList := slices.Contains(membershipFunctions, name) && isNestedArgument(call, 0)
 	switch {
-	case slices.Contains(orderingFunctions, name), slices.Contains(pickingFunctions, name) && index > 0:
+	case slices.Contains(orderingFunctions, name) && use.text == TextCopied && holdsText(call):
+		return use
+	case slices.Contains(orderingFunctions, name), slices.Contains(pickingFunctions, name):
 		return fieldUse{text: TextInterpreted}
 	case slices.Contains(equalityComparisons, name), searchesList:
 		if index == 0 {
@@ -152,16 +195,18 @@ func (u *ColumnUses) argumentUse(call jsonObject, index int, in []columnID, use 
 			use.path = newFieldPath(names[position-1]) + use.path
 		}
 		return use
-	case slices.Contains(carryingFunctions, name), slices.Contains(pickingFunctions, name), isNested && holdsText(call):
+	case slices.Contains(carryingFunctions, name), isNested && holdsText(call):
 		return use
 	}
 	return fieldUse{}
 }
 
-var (
-	dateConstantPattern   = regexp.MustCompile(`^\s*\d{4}[-/.]\d\d?[-/.]\d`)
-	numberConstantPattern = regexp.MustCompile(`^\s*[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?\s*$`)
-)
+var dateConstantPattern = regexp.MustCompile(`^\s*\d{4}[-/.]\d\d?[-/.]\d`)
+
+func isDecimalNumber(text string) bool {
+	parts := decimalNumberPattern.FindStringSubmatch(text)
+	return parts != nil && parts[1]+parts[2] != ""
+}
 
 // comparisonUse returns the use of a text that is compared with other expressions, whose references are indexes into
 // `in`.
@@ -176,13 +221,13 @@ func (u *ColumnUses) comparisonUse(comparison string, others any, in []columnID)
 	origins := u.plan.newTextTrace(tracesCopiedText)
 	origins.traceExpression(others, in, fieldUse{text: TextCopied})
 	for _, e := range origins.copiedExpressions {
-		isImplicitCast := stringField(e, "expression_class") == "BOUND_CAST" && e["try_cast"] != true
+		isImplicitCast := stringField(e, "expression_class") == "BOUND_CAST" && !u.isExplicitCast(e)
 		switch {
 		case isImplicitCast && keyTypeRank(objectField(objectField(e, "child"), "return_type")) > 0:
 			use.text |= TextInterpreted
 		case dateConstantPattern.MatchString(constantText(e)):
 			use.text |= TextComparedWithDate
-		case numberConstantPattern.MatchString(constantText(e)):
+		case isDecimalNumber(constantText(e)):
 			use.text |= TextComparedWithNumber
 		}
 	}

@@ -38,6 +38,8 @@ type DoubtTrace struct {
 	Summed []int
 	// Computed lists the columns on whose reading the result depends.
 	Computed []int
+	// Spelled lists the columns in which the query may tell 3.1 from 3.10, apart from copying them to its result.
+	Spelled []int
 	// Suspected lists the columns that count as Computed if the query is valid. It is set if the query can't be
 	// analyzed, which is usually because it has an error of its own.
 	Suspected []int
@@ -292,27 +294,30 @@ func (t *doubtTracer) tracePlan(ctx context.Context, root node, results []*workp
 	}
 
 	tables := allTableRefs(root)
-	matching := func(uses *logicalplan.ColumnUses, wanted func(Doubt) logicalplan.TextUse) (found []int) {
+	matching := func(isMatch func(d Doubt, table, column int) bool) (found []int) {
 		for i, c := range t.doubtful {
-			var use logicalplan.TextUse
+			column := t.columnIndex(c)
 			for number, table := range tables {
-				if column := t.columnIndex(c); column >= 0 && tableName(table) == tracedTableName(c.Table) {
-					use |= uses.TextUse(number, column)
+				if column >= 0 && tableName(table) == tracedTableName(c.Table) && isMatch(c.Doubt, number, column) {
+					found = append(found, i)
+					break
 				}
-			}
-			if use&wanted(c.Doubt) != 0 {
-				found = append(found, i)
 			}
 		}
 		return found
 	}
 
-	trace.Computed = matching(plan.TextUses(), computingUses)
+	uses := plan.TextUses()
+	trace.Computed = matching(func(d Doubt, table, column int) bool { return uses.TextUse(table, column)&computingUses(d) != 0 })
+	trace.Spelled = matching(func(_ Doubt, table, column int) bool { return uses.ReadsSpelling(table, column) })
 	for i, name := range textreader.DeduplicateNames(format.ColumnNames(results)) {
 		if typ := strings.TrimRight(results[i].GetType(), "[]"); typ != "VARCHAR" && typ != "JSON" {
 			continue
 		}
-		copies := matching(plan.CopiesInResultColumn(i), func(Doubt) logicalplan.TextUse { return logicalplan.TextCopied })
+		origins := plan.CopiesInResultColumn(i)
+		copies := matching(func(_ Doubt, table, column int) bool {
+			return origins.TextUse(table, column)&logicalplan.TextCopied != 0
+		})
 		if len(copies) > 0 {
 			trace.CopiesByResult[name] = copies
 		}
@@ -357,6 +362,7 @@ func (t *doubtTracer) traceByName(ctx context.Context, trace *DoubtTrace) {
 		if namesAll || slices.Contains(named, foldCase(c.Name)) {
 			trace.Suspected = append(trace.Suspected, i)
 		} else if anyNode(statements, isClass("STAR")) {
+			trace.Spelled = append(trace.Spelled, i)
 			trace.CopiesByResult[c.Name] = append(trace.CopiesByResult[c.Name], i)
 		}
 	}

@@ -204,3 +204,35 @@ func TestTraceDoubts_SumsVersionsAsNumbers(t *testing.T) {
 		t.Errorf("%s gives %v, want %v: %v", trace.Query, rows, want, err)
 	}
 }
+
+func TestTraceDoubts_FindsVersionsWhoseSpellingMatters(t *testing.T) {
+	w := openTestDB(t)
+	for query, want := range map[string]bool{
+		"SELECT sum(v), avg(v), count(v), count(*) FROM input WHERE v IS NOT NULL":    false,
+		"SELECT s, sum(v) FROM input GROUP BY s":                                      false,
+		"SELECT sum(CASE WHEN id > 1 THEN v END) FROM input":                          false,
+		"SELECT sum(v) OVER (PARTITION BY s), count(v) OVER () FROM input":            false,
+		"SELECT sum(v), max(v::DECIMAL(9, 2)) FROM (FROM input UNION ALL FROM input)": false,
+		"SELECT s, first(v) FROM input GROUP BY s":                                    false,
+		"FROM input": false,
+
+		"SELECT sum(v) FROM input GROUP BY v":                             true,
+		"SELECT sum(v), count(DISTINCT v) FROM input":                     true,
+		"SELECT count(DISTINCT v) OVER () FROM input":                     true,
+		"SELECT sum(v) FROM input WHERE v = '3.10'":                       true,
+		"SELECT sum(v) FILTER (v LIKE '%0') FROM input":                   true,
+		"SELECT sum(CASE WHEN v IN ('3.1', '3.9') THEN v END) FROM input": true,
+		"SELECT sum(v) OVER (PARTITION BY v) FROM input":                  true,
+		"SELECT sum(v) FROM input JOIN t ON v = label":                    true,
+		"SELECT sum(v), string_agg(v::VARCHAR) FROM input":                true,
+		"SELECT sum(v), first({'version': v}) FROM input":                 true,
+		"SELECT sum(v), mode(v)::DOUBLE FROM input":                       true,
+		"SELECT DISTINCT * FROM input":                                    true,
+		"SELECT v FROM input UNION SELECT v FROM input":                   true,
+	} {
+		trace, names := traceTestDoubts(t, w, query, true)
+		if got := strings.Contains(names(trace.Spelled), "v"); got != want || len(trace.Suspected) > 0 {
+			t.Errorf("%s: the spelling of v matters: %t, want %t; suspected: %q", query, got, want, names(trace.Suspected))
+		}
+	}
+}

@@ -178,7 +178,7 @@ func (p *planner) checkDoubtsFit(n *jobNode, targets []*workpb.Column) error {
 		switch typ := format.FindColumn(targets, c.name).GetType(); {
 		case sqltype.IsNumber(typ) && c.doubt == sqlsplit.DoubtfulVersion:
 			return sqlsplit.OnlySummed
-		case sqltype.IsNumber(typ), isDateOrTimestamp(typ):
+		case sqltype.IsNumber(typ), isDateOrTimestamp(typ) && c.doubt != sqlsplit.UnconvertedDate:
 			return sqlsplit.Computed
 		}
 		return sqlsplit.UsedAsText

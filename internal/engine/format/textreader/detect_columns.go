@@ -132,12 +132,16 @@ func (d *Dialect) SampleRecords(s Sample) Block {
 type columnGuess struct {
 	typeGuess
 	point, comma notationGuess // the guesses for PointNotation and CommaNotation
-	markers      []string      // the values such as N/A, which the guesses don't receive
-	hasNonNumber bool          // a value is no number in any notation
+	spelling     spellingGuess
+	markers      []string // the values such as N/A, which the guesses don't receive
+	hasNonNumber bool     // a value is no number in any notation
 }
 
 // isText reports whether the column is text beyond doubt, whatever values follow.
-func (g *columnGuess) isText() bool { return g.hasNonNumber && g.canOnlyBeText() }
+func (g *columnGuess) isText() bool { return g.fitsNoType() && g.spelling.isText() }
+
+// fitsNoType reports whether the column keeps its text, whatever values follow.
+func (g *columnGuess) fitsNoType() bool { return g.hasNonNumber && g.canOnlyBeText() }
 
 // addCells refines the guess with the values of a column. It skips values with invalid UTF-8, because no type
 // would accept them.
@@ -173,7 +177,30 @@ func (g *columnGuess) addValue(value []byte) {
 		return
 	}
 
+	// While a type fits, only a value that narrows the guesses can show a new spelling. Skipping the others keeps the
+	// detection of clean columns fast.
 	value = bytes.TrimSpace(value)
+	before := g.ruledOutTypesByNotation()
+	g.narrowTypes(value)
+	if g.fitsNoType() || g.ruledOutTypesByNotation() != before {
+		g.spelling.addValue(value)
+	}
+}
+
+func (g *columnGuess) ruledOutTypesByNotation() [3]typeSet {
+	return [...]typeSet{g.ruledOutTypes, g.point.ruledOutTypes, g.comma.ruledOutTypes}
+}
+
+// spellingDoubt returns the doubt about a column that has no readings. Digits without a symbol are codes in that case.
+func (g *columnGuess) spellingDoubt() Doubt {
+	if g.spelling.hasNonDate && !g.spelling.hasSymbol {
+		return Doubt{}
+	}
+	return g.spelling.doubt(g.markers)
+}
+
+// narrowTypes adds a trimmed value to the guess for each notation.
+func (g *columnGuess) narrowTypes(value []byte) {
 	g.typeGuess.addValue(value)
 	if g.hasNonNumber {
 		return
@@ -228,6 +255,8 @@ func (det *CSVDetection) Columns() []Column {
 		}
 		if c.Readings != nil || c.Doubt.Exists() {
 			c.Doubt.Markers = g.markers
+		} else {
+			c.Doubt = g.spellingDoubt()
 		}
 		c.applyFirstReading()
 

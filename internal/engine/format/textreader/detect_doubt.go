@@ -31,7 +31,13 @@ const (
 	// TypeDoubt means that the first reading is right only if the job declares its type, because the values may be
 	// codes or lists, or because the type would change them.
 	TypeDoubt
+	// SpellingDoubt means that the values are dates or numbers that only a query can convert, such as $9.75. The column
+	// has no readings.
+	SpellingDoubt
 )
+
+// ColumnPlaceholder stands for the column in Doubt.Conversion.
+const ColumnPlaceholder = "{}"
 
 // Doubt describes why a column keeps its text although it looks like numbers or times.
 type Doubt struct {
@@ -42,6 +48,11 @@ type Doubt struct {
 	Evidence string
 	// Markers are the column's placeholders for missing values, such as N/A. They make a column doubtful whatever Kind is.
 	Markers []string
+	// Conversion is set for a SpellingDoubt. It is a SQL expression that converts the column, or a choice between two.
+	Conversion string
+	// IsDate means that the values are dates or times that the reader doesn't convert. HasOneReading means that any
+	// other parser would agree on them, which is true of 5 Apr 2026 but not of 4/5/2026.
+	IsDate, HasOneReading bool
 
 	mergesValues bool // the column has two versions that are the same number, such as 1.1 and 1.10
 }
@@ -115,6 +126,17 @@ func (g *typeGuess) readings() ([]Reading, Doubt) {
 	}
 	typ, format := g.bestType()
 	return []Reading{{Type: typ, TimeFormat: format}}, Doubt{}
+}
+
+// KeepTextForNanoseconds makes a column of times doubtful, because a type would drop some of their digits.
+func (c *Column) KeepTextForNanoseconds() {
+	c.Type = "VARCHAR"
+	if c.Doubt.Kind == NoDoubt {
+		c.Doubt = Doubt{Kind: TypeDoubt, Evidence: "times with nanoseconds", Markers: c.Doubt.Markers, IsDate: true, HasOneReading: true}
+	}
+	if len(c.Readings) > 0 && c.Readings[0].Type == "TIMESTAMP" {
+		c.Readings[0].Type = "TIMESTAMP_NS"
+	}
 }
 
 // maxMarkers limits Doubt.Markers.

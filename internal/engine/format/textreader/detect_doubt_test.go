@@ -8,7 +8,7 @@ import (
 
 var doubtNames = map[DoubtKind]string{
 	DateOrderDoubt: "order", CenturyDoubt: "century", SeparatorDoubt: "separator", MixedNotationDoubt: "mixed",
-	VersionDoubt: "version", TypeDoubt: "type",
+	VersionDoubt: "version", TypeDoubt: "type", SpellingDoubt: "spelling",
 }
 
 // detectAndDecode reads a CSV text with its detected columns, and adds the later text as if it came after the sample.
@@ -112,7 +112,7 @@ func TestDetectJSON_DoubtsNumbersBesideMarkers(t *testing.T) {
 	for _, c := range columns {
 		got = append(got, fmt.Sprint(c.Type, c.Doubt.Markers))
 	}
-	if want := "[JSON[n/a] JSON[] VARCHAR[]]"; fmt.Sprint(got) != want {
+	if want := "[JSON[n/a] JSON[] VARCHAR[n/a]]"; fmt.Sprint(got) != want {
 		t.Errorf("got %v, want %s", got, want)
 	}
 }

@@ -191,6 +191,7 @@ func (g *typeGuess) merge(other typeGuess) {
 	g.ruledOutTypes |= other.ruledOutTypes
 	g.hasUnambiguousValue = g.hasUnambiguousValue || other.hasUnambiguousValue
 	g.hasNonInteger = g.hasNonInteger || other.hasNonInteger
+	g.hasNanoseconds = g.hasNanoseconds || other.hasNanoseconds
 }
 
 // remainingTypes returns the types that all values fit. The set is empty if there were no values.

@@ -87,8 +87,8 @@ func (d *jsonDetector) addValue(s *jsonShape, at int) (end int) {
 	case c == '"':
 		end, escaped := d.skipString(at)
 		text := d.text[at+1 : end-1]
-		// Skip the unescaping once the strings can be neither times, UUIDs nor markers.
-		if escaped && !(s.stringGuess.canOnlyBeText() && s.hasNonUUIDString && s.hasWordString) {
+		// Skip the unescaping once the strings can be nothing but text.
+		if escaped && !s.hasRealText() {
 			d.scratch, _ = unescapeJSON(d.scratch[:0], text, false)
 			text = d.scratch
 		}

@@ -111,8 +111,6 @@ func (m *MixedTypeInferrer) Column() (c Column) {
 	case isNested && (m.hasCSVFields || namer.hasDoubtfulValue):
 		c.Type = "JSON"
 	case isNested:
-	case g.hasNanoseconds, shape.stringGuess.hasNanoseconds: // a timestamp would lose digits
-		c.Type = "VARCHAR"
 	case !m.hasCSVFields:
 		c = shape.inferColumn(c)
 		if c.Type == "JSON" || c.Type == "UUID" { // JSON here means scalars of several kinds
@@ -122,11 +120,14 @@ func (m *MixedTypeInferrer) Column() (c Column) {
 		c.Readings, c.Doubt = g.readings()
 		c.Doubt.Markers = g.markers
 		c.applyFirstReading()
+		if g.hasNanoseconds {
+			c.KeepTextForNanoseconds()
+		}
 	case g.point.fits() && !g.point.isCode(), g.comma.fits() && !g.comma.isCode():
 		example := cmp.Or(g.comma.example, g.point.example)
 		c = Column{Type: "VARCHAR", Doubt: Doubt{Kind: SeparatorDoubt, Example: example, Markers: g.markers}}
 	default:
-		c.Type = "VARCHAR"
+		c = Column{Type: "VARCHAR", Doubt: g.spellingDoubt()}
 	}
 	return c
 }

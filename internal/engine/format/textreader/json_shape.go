@@ -1,6 +1,7 @@
 package textreader
 
 import (
+	"bytes"
 	"cmp"
 	"math"
 	"math/bits"
@@ -49,6 +50,8 @@ type jsonShape struct {
 	kinds            jsonKinds
 	numberGuess      typeGuess
 	stringGuess      typeGuess // the guess for the string values
+	spelling         spellingGuess
+	markers          []string // the strings such as N/A, which the guess for the spelling doesn't receive
 	hasNonUUIDString bool
 	// exampleString is the first string. hasWordString means that a string is neither a number nor a marker such as N/A.
 	exampleString   string
@@ -100,19 +103,34 @@ func (s *jsonShape) addString(text []byte) {
 	}
 	s.kinds |= jsonKindString
 	s.hasNonUUIDString = s.hasNonUUIDString || !isUUID(text)
+
+	before := s.stringGuess.ruledOutTypes
 	if !s.stringGuess.canOnlyBeText() && mayBeTime(text) {
 		s.stringGuess.rules = &jsonStringRules
 		s.stringGuess.addValue(text)
 	} else {
 		s.stringGuess.ruledOutTypes = math.MaxUint64 // only VARCHAR remains
 	}
+
+	switch isKnownSpelling := !s.stringGuess.canOnlyBeText() && s.stringGuess.ruledOutTypes == before; {
+	case isKnownSpelling, s.spelling.isText():
+	case (len(text) == 0 || text[0]-'0' > 9) && IsMarker(unsafeString(text)):
+		s.markers = addMarker(s.markers, bytes.TrimSpace(text))
+	default:
+		s.spelling.addValue(bytes.TrimSpace(text))
+	}
+}
+
+// hasRealText reports whether the strings are text beyond doubt, whatever values follow.
+func (s *jsonShape) hasRealText() bool {
+	return s.stringGuess.canOnlyBeText() && s.spelling.isText() && s.hasNonUUIDString && s.hasWordString
 }
 
 // mayBeTime reports whether a string may be detected as a time. It returns false for strings that should stay text
-// although a time type would accept them: versions such as 2026.1.5, and times with nanoseconds.
+// although a time type would accept them: versions such as 2026.1.5.
 func mayBeTime(text []byte) bool {
 	digits, rest := cutDigits(text)
-	return len(digits) > 0 && len(rest) > 0 && (rest[0] == '-' || rest[0] == ':') && !hasNanoseconds(text)
+	return len(digits) > 0 && len(rest) > 0 && (rest[0] == '-' || rest[0] == ':')
 }
 
 // merge adds the values of another shape.
@@ -194,6 +212,14 @@ func (s *jsonShape) inferColumn(c Column) Column {
 		c.Readings, c.Doubt = s.numberGuess.readings()
 	case s.kinds == jsonKindString && s.stringGuess.remainingTypes() != 0:
 		c.Readings, c.Doubt = s.stringGuess.readings()
+		if s.stringGuess.hasNanoseconds {
+			c.KeepTextForNanoseconds()
+		}
+	case s.kinds == jsonKindString:
+		c.Readings, c.Doubt = s.spelling.jsonStringDoubt(s.markers)
+	case s.kinds == jsonKindNumber|jsonKindString && s.spelling.hasNonDate:
+		s.spelling.needsPoint = s.spelling.needsPoint || s.numberGuess.hasNonInteger
+		c.Doubt = s.spelling.doubt(s.markers)
 	}
 
 	if withNulls := (&sqlTypeNamer{nullOnlyFieldType: NullOnlyType}).typeForShape(s, 0); s.kinds != 0 && withNulls != c.Type {
@@ -229,6 +255,8 @@ func (t *sqlTypeNamer) typeForShape(s *jsonShape, depth int) string {
 		return t.typeForGuess(&s.numberGuess, "JSON")
 	case s.kinds == jsonKindString && !s.hasNonUUIDString:
 		return "UUID"
+	case s.kinds == jsonKindString && s.stringGuess.hasNanoseconds: // a timestamp would lose digits
+		return "VARCHAR"
 	case s.kinds == jsonKindString:
 		return t.typeForGuess(&s.stringGuess, "VARCHAR")
 	case s.kinds == jsonKindArray:

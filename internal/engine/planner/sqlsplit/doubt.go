@@ -10,6 +10,9 @@ const (
 	DoubtfulNumber
 	// DoubtfulVersion is a decimal number that may be a version: 3.10 beside 3.9.
 	DoubtfulVersion
+	// UnconvertedDate is a date or time that has one reading but keeps its text, such as 5 Apr 2026 or a time with
+	// nanoseconds. A query must not treat it as a date, but a function or an output may parse it.
+	UnconvertedDate
 )
 
 // Use is what a job does with a doubtful column.

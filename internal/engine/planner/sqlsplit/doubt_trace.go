@@ -324,7 +324,7 @@ func (t *doubtTracer) tracePlan(ctx context.Context, root node, results []*workp
 // '3.10', because the quotes ask for exactly that version.
 func computingUses(d Doubt) logicalplan.TextUse {
 	switch d {
-	case DoubtfulDate:
+	case DoubtfulDate, UnconvertedDate:
 		return logicalplan.TextInterpreted | logicalplan.TextComparedWithDate
 	case DoubtfulNumber:
 		return logicalplan.TextInterpreted | logicalplan.TextComparedWithNumber

@@ -101,7 +101,9 @@ func (in *Input) findDoubtfulUses(ctx context.Context) (map[string]sqlsplit.Use,
 // ClassifyDoubt returns the kind of value that a doubtful column may have.
 func ClassifyDoubt(c *textreader.Column) sqlsplit.Doubt {
 	switch {
-	case len(c.Readings) > 0 && (isDateOrTimestamp(c.Readings[0].Type) || c.Readings[0].Type == "TIME"):
+	case c.Doubt.IsDate && c.Doubt.HasOneReading && len(c.Doubt.Markers) == 0:
+		return sqlsplit.UnconvertedDate
+	case c.Doubt.IsDate, len(c.Readings) > 0 && (isDateOrTimestamp(c.Readings[0].Type) || c.Readings[0].Type == "TIME"):
 		return sqlsplit.DoubtfulDate
 	case c.Doubt.Kind == textreader.VersionDoubt && len(c.Doubt.Markers) == 0:
 		return sqlsplit.DoubtfulVersion
@@ -204,7 +206,7 @@ func (in *Input) explainDoubt(c *workpb.Column) *pb.Note {
 	switch isCSV := in.plan.GetFormat() == pb.Format_FORMAT_CSV; {
 	case len(in.Source.GetLists()) > 0:
 		return DoubtfulCastNote(detected, "the lists after :::", "")
-	case doubt.Kind == textreader.MixedNotationDoubt, len(doubt.Markers) > 0 && !isCSV:
+	case doubt.Kind == textreader.MixedNotationDoubt, doubt.Kind == textreader.SpellingDoubt, len(doubt.Markers) > 0 && !isCSV:
 		has, cast := describeDoubt(name, detected)
 		return newNote(note.DoubtfulValues, "has", has, "cast", cast)
 	case len(doubt.Markers) > 0:
@@ -242,6 +244,8 @@ func describeDoubt(name string, c *textreader.Column) (has, cast string) {
 		typ = c.Readings[0].Type
 	}
 	switch doubt := c.Doubt; {
+	case doubt.Kind == textreader.SpellingDoubt:
+		return doubt.Evidence, strings.ReplaceAll(doubt.Conversion, textreader.ColumnPlaceholder, name)
 	case doubt.Kind == textreader.MixedNotationDoubt:
 		return doubt.Evidence, "CAST(replace(" + name + ", ',', '.') AS DOUBLE)"
 	case doubt.Kind == textreader.SeparatorDoubt:

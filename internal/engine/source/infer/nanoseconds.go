@@ -8,7 +8,7 @@ import (
 )
 
 // Most time types hold microseconds. A column whose sample has finer digits is therefore read as TIMESTAMP_NS or as
-// text, and a later value with such digits doesn't fit its column (Column.refuses_nanoseconds).
+// doubtful text, and a later value with such digits doesn't fit its column (Column.refuses_nanoseconds).
 
 // protectNanoseconds keeps the guessed columns from dropping nanoseconds.
 func (in *Input) protectNanoseconds() {
@@ -34,6 +34,8 @@ func (in *Input) protectNanoseconds() {
 		default:
 			c.Type = "VARCHAR"
 			c.TimeFormat = nil
+			c.Doubtful = !in.GuessesDoubtfulColumns
+			in.detectedColumns[c].KeepTextForNanoseconds()
 		}
 	}
 }

@@ -42,11 +42,15 @@ func TestGoFunction_GetsTheRightValuesOrIsRefused(t *testing.T) {
 		{job: `source: {files: [DIR/image.jpg], format: files}, stages: [{sql: "SELECT path, content FROM input"}, {function: size}]`, want: "3\n"},
 		{job: "source: {files: [DIR/reserved.csv]}, stages: [{sql: FROM input}]" + asJSON, wantErr: "reserved name"},
 		{job: parts + "follow: {}, stages: [{function: keyed}]", wantErr: "GROUP BY"},
-		{job: parts + "stages: [{function: lower}], sink: {files: {folder: DIR/upper, if_exists: append}}", wantErr: `is spelled "N"`},
 	} {
 		got, err := cluster.Run(t.Context(), "{"+strings.ReplaceAll(c.job, "DIR", folder)+"}")
 		if got != c.want || (err == nil) != (c.wantErr == "") || !strings.Contains(fmt.Sprint(err), c.wantErr) {
 			t.Errorf("%s: got %q, %v", c.job, got, err)
 		}
+	}
+
+	const appending = "{source: {records: [a]}, stages: [{function: lower}], sink: {format: json, files: {folder: %s/upper, if_exists: append}}}"
+	if failure := runToFailure(t, cluster, fmt.Sprintf(appending, folder)); !strings.Contains(failure, `is spelled "N"`) {
+		t.Errorf("got %q for a key that the folder spells differently", failure)
 	}
 }

@@ -92,6 +92,8 @@ func TestDoubtfulColumns_PythonFunctions(t *testing.T) {
 	w := newWorkspace(t, doubtfulFiles)
 	w.writeFile("f.py", "def same(r):\n    return r\n\ndef yes(r):\n    return True\n")
 	w.wantDoubtError(w.run("", "run", "--python", "f.py:same", "us.csv"), "month")
+	w.writeFile("points.csv", "item;qty\na;1.500\nb;2.250\n")
+	w.wantDoubtError(w.run("", "run", "--python", "f.py:same", "points.csv"), "qty")
 	w.want(w.run("", "run", "--python", "f.py:same", "--output-format", "csv", "hosts.csv"), 0, doubtfulFiles["hosts.csv"])
 
 	run := func(query string) commandResult {

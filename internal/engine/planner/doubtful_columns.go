@@ -124,7 +124,7 @@ func (b *stageBuilder) traceQueryDoubts(ctx context.Context, query string) (_ st
 		err := b.recordValueUses(copies, func(c doubtfulCopy) sqlsplit.Use {
 			saved := format.FindColumn(b.incremental.savedSchema.GetColumns(), c.origin.name)
 			if c.origin.table == "" && c.doubt == sqlsplit.DoubtfulVersion && sqltype.IsNumber(saved.GetType()) {
-				return sqlsplit.OnlySummed
+				return sqlsplit.ReadAsNumber
 			}
 			return sqlsplit.UsedAsText
 		})
@@ -144,8 +144,8 @@ func (b *stageBuilder) traceQueryDoubts(ctx context.Context, query string) (_ st
 }
 
 // tracePythonDoubts checks the arguments of the current node's Python function, and follows the doubtful columns that
-// pass by it. A function may do anything with its arguments, so it must not get a doubtful date. It gets a doubtful
-// number as a string, which lets it handle markers such as N/A and versions itself.
+// pass by it. A function may do anything with its arguments, so it must not get a doubtful date, or a number such as
+// 1.500. It gets other doubtful numbers as strings, which lets it handle markers such as N/A and versions itself.
 func (b *stageBuilder) tracePythonDoubts(o *pb.PythonOptions) error {
 	var arguments []doubtfulCopy
 	for _, c := range b.doubtfulColumnsOf(b.inputNode) {
@@ -164,7 +164,7 @@ func (b *stageBuilder) tracePythonDoubts(o *pb.PythonOptions) error {
 		}
 	}
 	return b.recordValueUses(arguments, func(c doubtfulCopy) sqlsplit.Use {
-		if c.doubt == sqlsplit.DoubtfulDate {
+		if c.doubt == sqlsplit.DoubtfulDate || c.doubt == sqlsplit.DoubtfulSeparator {
 			return sqlsplit.Computed
 		}
 		return sqlsplit.UsedAsText
@@ -177,7 +177,7 @@ func (p *planner) checkDoubtsFit(n *jobNode, targets []*workpb.Column) error {
 	return p.recordValueUses(p.doubtfulColumnsOf(n), func(c doubtfulCopy) sqlsplit.Use {
 		switch typ := format.FindColumn(targets, c.name).GetType(); {
 		case sqltype.IsNumber(typ) && c.doubt == sqlsplit.DoubtfulVersion:
-			return sqlsplit.OnlySummed
+			return sqlsplit.ReadAsNumber
 		case sqltype.IsNumber(typ), isDateOrTimestamp(typ) && c.doubt != sqlsplit.UnconvertedDate:
 			return sqlsplit.Computed
 		}

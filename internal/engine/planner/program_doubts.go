@@ -54,7 +54,7 @@ func ResolveProgramDoubts(ctx context.Context, job *workpb.JobContext, deps Deps
 		switch c := &columns[i]; use {
 		case sqlsplit.Computed:
 			return processor.FatalWithNote(infer.DoubtfulCastNote(c, "the program's output", ", or declare its type with --columns"))
-		case sqlsplit.OnlySummed:
+		case sqlsplit.ReadAsNumber:
 			c.Type = c.Readings[0].Type
 		}
 	}
@@ -88,7 +88,7 @@ func (p *planner) traceProgramColumns(ctx context.Context, queries []string, col
 			return nil, err
 		}
 		record(trace.Computed, sqlsplit.Computed)
-		record(trace.Summed, sqlsplit.OnlySummed)
+		record(trace.Summed, sqlsplit.ReadAsNumber)
 		for _, i := range trace.Spelled {
 			spelled = append(spelled, origins[i])
 		}
@@ -113,7 +113,7 @@ func (p *planner) traceProgramColumns(ctx context.Context, queries []string, col
 
 	// A column can't be a number for a sum, and keep its text for another expression or for the result.
 	for _, i := range slices.Concat(spelled, origins) {
-		if uses[i] == sqlsplit.OnlySummed {
+		if uses[i] == sqlsplit.ReadAsNumber {
 			uses[i] = sqlsplit.Computed
 		}
 	}

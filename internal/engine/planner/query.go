@@ -68,7 +68,7 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	whole := &workpb.SqlStep{Query: split.WholeQuery, Columns: split.BatchColumns, Tables: b.tablesReadBy(query)}
-	if err := b.sqlEngine.CheckParamRounding(ctx, whole, query, b.spec.GetParams()); err != nil {
+	if err := b.sqlEngine.CheckParams(ctx, whole, query, b.spec.GetParams()); err != nil {
 		return b.annotateQueryError(s, err)
 	}
 	split = b.withFieldMetadata(ctx, split)

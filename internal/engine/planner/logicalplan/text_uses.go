@@ -5,6 +5,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
 // This file finds out whether a query treats a VARCHAR column as text, or depends on the date or number that the text
@@ -28,6 +30,8 @@ const (
 	TextComparedWithDate
 	// TextComparedWithNumber means that the text is tested for equality with a constant such as '9.5'.
 	TextComparedWithNumber
+	// TextCastToDate means that the query casts the text to a date or a timestamp, which reads it as ISO 8601.
+	TextCastToDate
 	// TextCopied means that the text can become the value whose origins are being traced.
 	TextCopied
 	// textSpellingIgnored means that the text is only counted, cast to a number, or passed on to the result.
@@ -124,8 +128,11 @@ func (u *ColumnUses) operandUse(parent jsonObject, key string, index int, in []c
 	case class == "", class == "BOUND_CASE", key == "default_expr":
 		return use
 	case class == "BOUND_CAST" && u.isExplicitCast(parent):
-		if slices.Contains([]string{"DOUBLE", "FLOAT", "DECIMAL"}, stringField(objectField(parent, "return_type"), "id")) {
+		switch typ := stringField(objectField(parent, "return_type"), "id"); {
+		case typ == "DOUBLE", typ == "FLOAT", typ == "DECIMAL":
 			return fieldUse{text: textSpellingIgnored}
+		case typ == "DATE", strings.HasPrefix(typ, "TIMESTAMP"):
+			return fieldUse{text: TextCastToDate}
 		}
 	case class == "BOUND_CAST" && holdsText(parent):
 		return use
@@ -153,7 +160,7 @@ func (u *ColumnUses) isExplicitCast(cast jsonObject) bool {
 func calledFunction(call jsonObject) (name string, isListAggregate bool) {
 	name = cmp.Or(stringField(call, "name"), stringField(call, "type"))
 	if arguments := objectsField(call, "children"); slices.Contains(listAggregateFunctions, name) && len(arguments) > 1 {
-		return strings.ToLower(constantText(arguments[1])), true
+		return sqlname.FoldCase(constantText(arguments[1])), true
 	}
 	return name, false
 }

@@ -329,9 +329,11 @@ func (t *doubtTracer) tracePlan(ctx context.Context, root node, results []*workp
 // '3.10', because the quotes ask for exactly that version.
 func computingUses(d Doubt) logicalplan.TextUse {
 	switch d {
-	case DoubtfulDate, UnconvertedDate:
+	case DoubtfulDate: // a cast would take 01/02/26 for a day in the year 1
+		return logicalplan.TextInterpreted | logicalplan.TextComparedWithDate | logicalplan.TextCastToDate
+	case UnconvertedDate:
 		return logicalplan.TextInterpreted | logicalplan.TextComparedWithDate
-	case DoubtfulNumber:
+	case DoubtfulNumber, DoubtfulSeparator:
 		return logicalplan.TextInterpreted | logicalplan.TextComparedWithNumber
 	}
 	return logicalplan.TextInterpreted

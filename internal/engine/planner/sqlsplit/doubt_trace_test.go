@@ -49,7 +49,7 @@ func TestTraceDoubts_FindsComputedColumns(t *testing.T) {
 			FROM input WHERE d LIKE '2026-%' OR p ILIKE 'n%' OR regexp_matches(v, '3') OR contains(p, '9')
 			SELECT max(length(d)), min(upper(p)), max(d || 'x'), string_agg(d, ',' ORDER BY id) FROM input
 			FROM input ORDER BY split_part(d, '/', 3), d[1:2], string_split(v, '.')::INT[]
-			FROM input ORDER BY d::DATE, TRY_CAST(p AS DOUBLE), v::VARCHAR, CAST(p AS TEXT)
+			FROM input ORDER BY d::VARCHAR, TRY_CAST(p AS DOUBLE), v::VARCHAR, CAST(p AS TEXT)
 			SELECT month(strptime(d, '%m/%d/%Y')), sum(replace(p, ',', '.')::DOUBLE) FROM input GROUP BY 1 ORDER BY 1
 			SELECT max(nullif(p, 'N/A')::DOUBLE) FROM input WHERE p <> 'N/A' AND p NOT IN ('', '#DIV/0!', 'NaN')
 			FROM input WHERE d = '01/02/2026' OR v = '3.10' OR v IN ('3.9', '3.1') OR d = s OR s = '2026-03-04'
@@ -73,6 +73,8 @@ func TestTraceDoubts_FindsComputedColumns(t *testing.T) {
 			SELECT *, sum(v) OVER (ORDER BY id) FROM input`,
 		"d": `FROM input ORDER BY d
 			FROM input ORDER BY 3 DESC
+			SELECT d::DATE FROM input
+			FROM input WHERE TRY_CAST(d AS TIMESTAMP) >= '2026-01-01'
 			SELECT d, count(*) FROM input GROUP BY ALL ORDER BY ALL
 			SELECT month(d) AS m, sum(id) FROM input WHERE p LIKE 'a%' GROUP BY ALL
 			SELECT date_trunc('month', d), d LIKE '01%' FROM input

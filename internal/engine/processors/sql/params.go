@@ -14,11 +14,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// CheckParamRounding returns a failure if a step's query would misread a parameter of the job or of a macro: an implicit cast
+// CheckParams returns a failure if a step's query would misread a parameter of the job or of a macro: an implicit cast
 // would round or truncate it, or numbers would be ordered as text. It also checks the query as the user wrote it,
 // because rewriting makes the casts of an INTERVAL explicit. A query whose columns are still unknown passes, and is
 // checked when it runs.
-func (p *Planner) CheckParamRounding(ctx context.Context, step *workpb.SqlStep, userQuery string, params map[string]string) (err error) {
+func (p *Planner) CheckParams(ctx context.Context, step *workpb.SqlStep, userQuery string, params map[string]string) (err error) {
 	if len(step.GetColumns()) == 0 || !hasParams(userQuery, params) {
 		return nil
 	}
@@ -38,7 +38,7 @@ func (p *Planner) CheckParamRounding(ctx context.Context, step *workpb.SqlStep, 
 // queryRowsFunc is the method Rows of a DuckDB instance.
 type queryRowsFunc func(ctx context.Context, query string, args ...string) ([][]string, error)
 
-// checkParams is like Planner.CheckParamRounding, for an instance that already has the query's tables. Its error
+// checkParams is like Planner.CheckParams, for an instance that already has the query's tables. Its error
 // has the kind of a binder error, so that a row-by-row query goes on to try other types for a column of NULLs.
 func checkParams(ctx context.Context, rows queryRowsFunc, query string, params map[string]string) error {
 	if !hasParams(query, params) {

@@ -40,7 +40,7 @@ func (in *Input) resolveDoubts(ctx context.Context) error {
 		switch use := uses[c.GetName()]; {
 		case use == sqlsplit.Computed, !c.GetGuessed(): // declaring a date type is computing too
 			computed = append(computed, c)
-		case use == sqlsplit.OnlySummed:
+		case use == sqlsplit.ReadAsNumber:
 			in.setReading(c, in.detectedColumns[c].Readings[0])
 			c.Versions = ""
 		}
@@ -100,11 +100,14 @@ func (in *Input) findDoubtfulUses(ctx context.Context) (map[string]sqlsplit.Use,
 
 // ClassifyDoubt returns the kind of value that a doubtful column may have.
 func ClassifyDoubt(c *textreader.Column) sqlsplit.Doubt {
+	readsAsTime := len(c.Readings) > 0 && (isDateOrTimestamp(c.Readings[0].Type) || c.Readings[0].Type == "TIME")
 	switch {
-	case c.Doubt.IsDate && c.Doubt.HasOneReading && len(c.Doubt.Markers) == 0:
+	case c.Doubt.IsDate && c.Doubt.HasOneReading, readsAsTime && c.Readings[0].TimeFormat == "":
 		return sqlsplit.UnconvertedDate
-	case c.Doubt.IsDate, len(c.Readings) > 0 && (isDateOrTimestamp(c.Readings[0].Type) || c.Readings[0].Type == "TIME"):
+	case c.Doubt.IsDate, readsAsTime:
 		return sqlsplit.DoubtfulDate
+	case c.Doubt.Kind == textreader.SeparatorDoubt:
+		return sqlsplit.DoubtfulSeparator
 	case c.Doubt.Kind == textreader.VersionDoubt && len(c.Doubt.Markers) == 0:
 		return sqlsplit.DoubtfulVersion
 	}
@@ -211,7 +214,7 @@ func (in *Input) explainDoubt(c *workpb.Column) *pb.Note {
 		return newNote(note.DoubtfulValues, "has", has, "cast", cast)
 	case len(doubt.Markers) > 0:
 		noun := "numbers"
-		if ClassifyDoubt(detected) == sqlsplit.DoubtfulDate {
+		if kind := ClassifyDoubt(detected); kind == sqlsplit.DoubtfulDate || kind == sqlsplit.UnconvertedDate {
 			noun = "times"
 		}
 		nulls, _ := json.Marshal(slices.Concat(in.Source.GetCsv().GetNulls(), doubt.Markers)) // strings always encode

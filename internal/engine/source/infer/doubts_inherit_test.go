@@ -15,8 +15,8 @@ import (
 // A stored plan may hold guesses where detection finds a doubt, and text where detection finds numbers.
 func TestInferSchema_KeepsReadingsOfStoredPlans(t *testing.T) {
 	t.Chdir(t.TempDir())
-	writeFile(t, "a.csv", "day;born;v;price;qty;fee;due\n"+
-		"01/02/2026;24.12.68;3.9;9,75;1.500;$5;5 Apr 2026\n03/04/2026;24.12.68;3.10;1,5;2;$10;6 May 2026\n")
+	writeFile(t, "a.csv", "day;born;v;price;qty;fee;due;at\n"+
+		"01/02/2026;24.12.68;3.9;9,75;1.500;$5;5 Apr 2026;2026-04-05T10:00:00.123456789Z\n03/04/2026;24.12.68;3.10;1,5;2;$10;6 May 2026;\n")
 	stored := &workpb.Plan{Format: pb.Format_FORMAT_CSV, Columns: []*workpb.Column{
 		{Name: "day", Type: "DATE", TimeFormat: new("%d/%m/%Y"), OrderGuessed: true, Guessed: true},
 		{Name: "born", Type: "DATE", TimeFormat: new("%d.%m.%y"), Guessed: true},
@@ -25,6 +25,7 @@ func TestInferSchema_KeepsReadingsOfStoredPlans(t *testing.T) {
 		{Name: "qty", Type: "DOUBLE", Guessed: true},
 		{Name: "fee", Type: "VARCHAR", Guessed: true},
 		{Name: "due", Type: "VARCHAR", Guessed: true},
+		{Name: "at", Type: "TIMESTAMP WITH TIME ZONE", Guessed: true},
 	}}
 
 	for name, r := range map[string]Request{

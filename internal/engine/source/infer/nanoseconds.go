@@ -13,7 +13,8 @@ import (
 // protectNanoseconds keeps the guessed columns from dropping nanoseconds.
 func (in *Input) protectNanoseconds() {
 	// A stream's state is recognized by a digest that covers the columns of its tables, so those must not change.
-	if isTableOfStream := in.TableName != "" && in.Prefixes == nil; isTableOfStream {
+	// Nor must the tables of an incremental job whose output already has microseconds.
+	if isTableOfStream := in.TableName != "" && in.Prefixes == nil; isTableOfStream || in.GuessesDoubtfulColumns {
 		return
 	}
 
@@ -34,7 +35,7 @@ func (in *Input) protectNanoseconds() {
 		default:
 			c.Type = "VARCHAR"
 			c.TimeFormat = nil
-			c.Doubtful = !in.GuessesDoubtfulColumns
+			c.Doubtful = true
 			in.detectedColumns[c].KeepTextForNanoseconds()
 		}
 	}

@@ -37,21 +37,14 @@ type doubtfulCopy struct {
 	doubt  sqlsplit.Doubt
 }
 
-// findDoubtfulUses implements infer.Request.FindDoubtfulUses with the uses that earlier tries have recorded. It leaves
-// the other columns to the builder.
-func (p *planner) findDoubtfulUses(in *input, columns []*workpb.Column, doubts map[string]sqlsplit.Doubt) map[string]sqlsplit.Use {
-	uses := map[string]sqlsplit.Use{}
-	in.doubtfulColumns = nil
-	for _, c := range columns {
-		origin := inputColumn{in.tableName, c.GetName()}
-		if doubt, isDoubtful := doubts[c.GetName()]; isDoubtful {
-			uses[c.GetName()] = p.doubtfulUses[origin]
-			if p.doubtfulUses[origin] == sqlsplit.UsedAsText {
-				in.doubtfulColumns = append(in.doubtfulColumns, doubtfulCopy{c.GetName(), origin, doubt})
-			}
-		}
+// findDoubtfulUse implements infer.Request.FindDoubtfulUse with the uses that earlier tries have recorded. It leaves the
+// other columns to the builder.
+func (p *planner) findDoubtfulUse(in *input, column string, doubt sqlsplit.Doubt) sqlsplit.Use {
+	c := doubtfulCopy{column, inputColumn{in.tableName, column}, doubt}
+	if p.doubtfulUses[c.origin] == sqlsplit.UsedAsText && !slices.Contains(in.doubtfulColumns, c) {
+		in.doubtfulColumns = append(in.doubtfulColumns, c)
 	}
-	return uses
+	return p.doubtfulUses[c.origin]
 }
 
 // doubtfulColumnsOf returns the doubtful columns in a node's records. An input has none until its types are inferred.

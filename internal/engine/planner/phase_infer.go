@@ -112,9 +112,7 @@ func (p *planner) inferenceRequest(in *input, r connector.ListRequest) infer.Req
 		HasMessageSchemas:     in.traits.HasMessageSchemas,
 		TypeWidenings:         p.job.GetWidenings(),
 		PassesPathsToProgram:  jobspec.PassesPathsToProgram(r.Job),
-		FindDoubtfulUses: func(_ context.Context, t *infer.TableSchema, doubts map[string]sqlsplit.Doubt) (map[string]sqlsplit.Use, error) {
-			return p.findDoubtfulUses(in, t.Columns, doubts), nil
-		},
+		FindDoubtfulUse:       func(column string, doubt sqlsplit.Doubt) sqlsplit.Use { return p.findDoubtfulUse(in, column, doubt) },
 	}
 	// Streams, and the sources of incremental jobs, have their own ways to read growing files.
 	if p.spec.GetFollow() == nil && (p.incremental == nil || in != p.source) {

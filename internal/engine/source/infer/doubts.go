@@ -30,17 +30,12 @@ import (
 // resolveDoubts gives each doubtful column the type that the job needs, or fails if the job's result would depend on a
 // guess.
 func (in *Input) resolveDoubts(ctx context.Context) error {
-	uses, err := in.findDoubtfulUses(ctx)
-	if err != nil {
-		return err
-	}
-
 	var computed []*workpb.Column
 	for _, c := range in.doubtfulColumns() {
-		switch use := uses[c.GetName()]; {
-		case use == sqlsplit.Computed, !c.GetGuessed(): // declaring a date type is computing too
+		switch in.useOf(c) {
+		case sqlsplit.Computed:
 			computed = append(computed, c)
-		case use == sqlsplit.ReadAsNumber:
+		case sqlsplit.ReadAsNumber:
 			in.setReading(c, in.detectedColumns[c].Readings[0])
 			c.Versions = ""
 		}
@@ -79,23 +74,15 @@ func (in *Input) doubtfulColumns() []*workpb.Column {
 	})
 }
 
-// findDoubtfulUses asks what the job does with the doubtful columns whose type it doesn't declare.
-func (in *Input) findDoubtfulUses(ctx context.Context) (map[string]sqlsplit.Use, error) {
-	doubts := map[string]sqlsplit.Doubt{}
-	for _, c := range in.doubtfulColumns() {
-		if c.GetGuessed() {
-			doubts[c.GetName()] = ClassifyDoubt(in.detectedColumns[c])
-		}
+// useOf returns what the job does with a doubtful column.
+func (in *Input) useOf(c *workpb.Column) sqlsplit.Use {
+	switch {
+	case !c.GetGuessed(): // declaring a date type is computing too
+		return sqlsplit.Computed
+	case in.FindDoubtfulUse == nil:
+		return sqlsplit.UsedAsText
 	}
-	if len(doubts) == 0 || in.FindDoubtfulUses == nil {
-		return nil, nil
-	}
-
-	schema := in.cloneSchema()
-	for name := range doubts {
-		format.FindColumn(schema.FileColumns, name).Type = "VARCHAR"
-	}
-	return in.FindDoubtfulUses(ctx, schema, doubts)
+	return in.FindDoubtfulUse(c.GetName(), ClassifyDoubt(in.detectedColumns[c]))
 }
 
 // ClassifyDoubt returns the kind of value that a doubtful column may have.

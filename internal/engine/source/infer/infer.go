@@ -81,9 +81,9 @@ type Request struct {
 	FindPassThroughColumns func(_ context.Context, _ *TableSchema, hasEmpty bool) ([]string, error)
 	// GuessesDoubtfulColumns gives CSV columns their textreader.Column.GuessedReading, for an output that has such values.
 	GuessesDoubtfulColumns bool
-	// FindDoubtfulUses says what the job does with each doubtful column, by name. The schema has these columns as
-	// VARCHAR. If it is nil, the job only copies them.
-	FindDoubtfulUses func(context.Context, *TableSchema, map[string]sqlsplit.Doubt) (map[string]sqlsplit.Use, error)
+	// FindDoubtfulUse says what the job does with a doubtful column whose type it doesn't declare. If it is nil, the job
+	// only copies such columns.
+	FindDoubtfulUse func(column string, _ sqlsplit.Doubt) sqlsplit.Use
 }
 
 // Input holds what has been inferred about one input. New fills in the format and the dialect, and the first call of

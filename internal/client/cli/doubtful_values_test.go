@@ -110,3 +110,21 @@ COLUMN  TYPE     NULLS  DISTINCT  MIN  MAX
 v       VARCHAR      0         2
 `)
 }
+
+func TestDoubtfulValues_DatesInColumnThatWasEmptyInSample(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, map[string]string{
+		"settled.csv": csvWithValuesAfterSample("", "01/02/2026", "15/01/2026", "31/12/2025"),
+		"dotted.csv":  csvWithValuesAfterSample("", "01.02.2026", "31.12.2025"),
+		"open.csv":    csvWithValuesAfterSample("", "01/02/2026"),
+		"spelled.csv": csvWithValuesAfterSample("", "15/01/2026", "5 Apr 2026"),
+	})
+	count := func(args ...string) commandResult {
+		return w.run("", append([]string{"run", "SELECT count(*) n FROM input WHERE v >= '2026-01-01'"}, args...)...)
+	}
+	w.want(count("settled.csv"), 0, "n\n2\n")
+	w.want(count("dotted.csv"), 0, "n\n1\n")
+	w.want(count("open.csv"), 1, "", "--csv-date-format %m/%d/%Y")
+	w.want(count("open.csv", "--csv-date-format", "%d/%m/%Y"), 0, "n\n1\n")
+	w.want(count("spelled.csv"), 1, "", "strptime(v")
+}

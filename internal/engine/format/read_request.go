@@ -278,6 +278,9 @@ func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 		name := jobspec.QuoteIdentifierIfNeeded(mismatches[0].Column.Name)
 		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'",
 			name, mismatches[0].WiderType)
+		if mismatches[0].WiderType == "DATE" {
+			hint += "; a DATE also needs --csv-date-format"
+		}
 	case mismatches != nil && mismatches[0].Column.IsTypeInferred:
 		m := mismatches[0]
 		wider := cmp.Or(m.WiderType, "VARCHAR")

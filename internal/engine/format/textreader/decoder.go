@@ -51,7 +51,7 @@ type Column struct {
 	// HasNanoseconds is set by the detection of CSV if a sampled time has such digits. In JSON, such a time is a string.
 	HasNanoseconds bool
 	// IsEmptyInSample means that the column is VARCHAR only because the sample had no values for it. A number in such a
-	// column is refused, because queries would compare it as text.
+	// column is refused, because queries would compare it as text. So is a date in CSV, unless it is in ISO 8601.
 	IsEmptyInSample bool
 	// TypeWithNullLeaves is set if the sample had no values for some nested fields, which are therefore VARCHAR in
 	// Type. It is the same type with NullOnlyType for those fields.

@@ -2,7 +2,6 @@ package textreader
 
 import (
 	"bytes"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -139,24 +138,29 @@ func (c *Column) KeepTextForNanoseconds() {
 	}
 }
 
-// maxMarkers limits Doubt.Markers.
-const maxMarkers = 16
+// DetectDatesFrom gives a CSV column that was empty in the sample the type and the doubt that it would have if the sample
+// had this date. The formats are those that the job specifies, if any.
+func (c *Column) DetectDatesFrom(date, dateFormat, timestampFormat string) {
+	options := UserCSVOptions{Dialect: Dialect{Format: CSV}, DateFormat: dateFormat, TimestampFormat: timestampFormat}
+	l := sampleLayout{UserCSVOptions: &options}
+	det := CSVDetection{Dialect: l.Dialect, headerSampleLayout: &l, columnNames: []string{c.Name}}
+	det.typeGuesses = []columnGuess{{typeGuess: typeGuess{rules: l.inferenceRules()}}}
+	det.typeGuesses[0].addValue([]byte(date))
 
-// spreadsheetErrorPattern matches what spreadsheets write for a formula that has failed, in any language.
-var spreadsheetErrorPattern = regexp.MustCompile(`^#(N/[AD]|NV|DIV/0!|\p{Lu}{3,12}[!?])$`)
-
-// IsMarker reports whether a text commonly stands for a missing or invalid number, as N/A and #DIV/0! do.
-func IsMarker(text string) bool {
-	text = strings.TrimSpace(text)
-	return text == "" || LooksLikeNull(text) || text[0] == '#' && spreadsheetErrorPattern.MatchString(text)
+	detected := det.Columns()[0]
+	c.Readings, c.Doubt = detected.Readings, detected.Doubt
+	c.applyFirstReading()
 }
 
-// addMarker adds a marker to a list, unless the list has it or is full.
-func addMarker(markers []string, marker []byte) []string {
-	if len(markers) == maxMarkers || slices.Contains(markers, unsafeString(marker)) {
-		return markers
+// spellingDoubtOf returns the SpellingDoubt about a trimmed value, if it is a date other than ISO 8601 or an amount with
+// a symbol. The conversion also accepts timeFormat, unless that is empty.
+func spellingDoubtOf(value []byte, timeFormat string) Doubt {
+	var g columnGuess
+	g.spelling.addValue(value)
+	if timeFormat != "" && !slices.Contains(g.spelling.dateFormats, timeFormat) {
+		g.spelling.dateFormats = append(g.spelling.dateFormats, timeFormat)
 	}
-	return append(markers, string(marker))
+	return g.spellingDoubt()
 }
 
 // KeepTextFor turns a column of numbers or times into text, because of a value outside the sample that doesn't fit its
@@ -171,7 +175,7 @@ func (c *Column) KeepTextFor(value string) {
 
 	r := Reading{Type: "DOUBLE"}
 	c.Doubt = Doubt{Kind: TypeDoubt, Example: value, Evidence: strconv.Quote(value) + ", which doesn't fit the type " + c.Type + " of its first values"}
-	switch {
+	switch spelling := spellingDoubtOf(text, c.TimeFormat); {
 	case !isTime && !slices.Contains(wideningOrder, c.Type):
 		c.Doubt = Doubt{}
 	case IsMarker(value):
@@ -184,6 +188,9 @@ func (c *Column) KeepTextFor(value string) {
 		r.Type = "TIMESTAMP_NS"
 	case isTime && isISOTime:
 		r.Type = TimestampTZ
+	case spelling.Exists() && spelling.IsDate == isTime:
+		c.Type, c.Readings, c.Doubt = "VARCHAR", nil, spelling
+		return
 	case isTime:
 		c.Doubt = Doubt{}
 	case c.SampledVersionNumbers != "" && places > 0:

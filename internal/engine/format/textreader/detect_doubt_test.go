@@ -68,6 +68,17 @@ func TestDetect_SettlesOrDoubtsValues(t *testing.T) {
 		{";", "9,75;x|9.75;y", "mixed? text"},
 		{";", "9,75;10.100.200.101;123 456 789;007,5", "DOUBLE[9.75] text text text"},
 		{";", "3,9;3.9|3,10;3.10", "DOUBLE[3.9 3.1] version?"},
+		{";", "1.1;1.500|1.2;12", "DOUBLE[1.1 1.2] separator?"},
+		{";", "1.2;1,250|2.0;2,125", "DOUBLE[1.2 2] separator?"},
+		{";", "24.12;0.9;1.500|15.01;1.0;2", "DOUBLE[24.12 15.01] DOUBLE[0.9 1] separator?"},
+		{";", "1.1;9,75;1.500", "DOUBLE[1.1] DOUBLE[9.75] BIGINT[1500]"},
+		{";", "9.5;1,2", "DOUBLE[9.5] type?"},
+		{";", "1.1;1.500|1.2;2|9.75;3", "DOUBLE[1.1 1.2 9.75] DOUBLE[1.5 2 3]"},
+		{";", "1250.5;1.500", "DOUBLE[1250.5] DOUBLE[1.5]"},
+		{";", "0.25;1.500", "DOUBLE[0.25] DOUBLE[1.5]"},
+		{";", "-1.5;1.500", "DOUBLE[-1.5] DOUBLE[1.5]"},
+		{";", "48.2082;1.500", "DOUBLE[48.2082] DOUBLE[1.5]"},
+		{";", "1,250.50;1.500", "DOUBLE[1250.5] DOUBLE[1.5]"},
 		{"\t", "9,75\t1.500", "DOUBLE[9.75] BIGINT[1500]"},
 		{"\t", "1,2\t1.500", "type? DOUBLE[1.5]"},
 		{",", `"1,250.50",3|9.75,"1,500"`, "DOUBLE[1250.5 9.75] BIGINT[3 1500]"},
@@ -99,6 +110,35 @@ func TestDetect_SettlesOrDoubtsValues(t *testing.T) {
 		header := strings.Join(strings.Fields("a b c d e f")[:len(fields)], c.delimiter) + "\n"
 		if got := detectAndDecode(c.delimiter, header+sample, later); got != c.want {
 			t.Errorf("%s\n got %s\nwant %s", c.rows, got, c.want)
+		}
+	}
+}
+
+func TestDetect_TellsVersionsFromPrices(t *testing.T) {
+	for values, wantVersions := range map[string]bool{
+		"0.10 0.25 0.5": false, "9.5 12.30 12.5": false, "9.50 9.9 4.20 4.2 12.99": false, "4.20 4.9": false,
+		"3.9 3.11 3.10": true, "3.8 3.10": true, "3.10 3.1": true, "1.1 1.10": true, "1.2 1.20": true,
+		"1.20 1.10 1.9": true, "2.7 3.9 3.10": true,
+	} {
+		rows := "v\n" + strings.ReplaceAll(values, " ", "\n")
+		last := strings.LastIndex(rows, "\n") + 1
+		inSample := detectAndDecode(",", rows+"\n", "")
+		afterSample := detectAndDecode(",", rows[:last], rows[last:]+"\n")
+		if strings.HasPrefix(inSample, "DOUBLE") == wantVersions || strings.HasPrefix(afterSample, "DOUBLE") == wantVersions {
+			t.Errorf("%s: got %s, and %s if the last value follows the sample", values, inSample, afterSample)
+		}
+	}
+}
+
+func TestDetect_DoubtsNumbersBesideMarkers(t *testing.T) {
+	for want, values := range map[string]string{
+		"markers": "#¡DIV/0!|#¿NOMBRE?|#DEEL/0!|#ДЕЛ/0!|#N/B|#Н/Д|#NV|#GETTING_DATA|#####|Err:502|–|—|−|..|…|k.A.|k. A.",
+		"text":    "#12|#A1|#golang|12a|Error|ka|a:1",
+	} {
+		for value := range strings.SplitSeq(values, "|") {
+			if got := detectAndDecode(",", "v\n9.5\n"+value+"\n", ""); !strings.HasPrefix(got, want) {
+				t.Errorf("%s: got %s, want %s", value, got, want)
+			}
 		}
 	}
 }

@@ -347,9 +347,15 @@ func (b *columnBuilder) widerTypeFor(value []byte) string {
 		if typ, _ := g.bestType(); ok && typ != "VARCHAR" {
 			return typ
 		}
-		// Start from the narrowest type, which then refuses the value for its separators.
-		if b.options.Format == CSV && HasNumberSeparators(value) {
-			return "BIGINT"
+		if b.options.Format != CSV || !bytes.ContainsAny(value, "0123456789") {
+			return ""
+		}
+		// Dates in ISO 8601 are accepted, because their text sorts as they do.
+		switch spelling := spellingDoubtOf(value, ""); {
+		case spelling.IsDate:
+			return "DATE"
+		case spelling.Exists(), HasNumberSeparators(value):
+			return "BIGINT" // the narrowest type, which then refuses the value for its separators or symbols
 		}
 	case kindInteger, kindDecimal, kindFloat:
 		return b.widerNumericTypeFor(value)

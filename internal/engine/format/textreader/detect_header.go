@@ -148,11 +148,6 @@ func (l *sampleLayout) valuesByColumn(below []sampledRecord, width int) [][]stri
 // isHeaderOfYears reports whether the names end with two or more years in order, as in country,2024,2025. At least half
 // of the values below each such name must be something other than years.
 func isHeaderOfYears(names []string, columns [][]string) bool {
-	isYear := func(value string) bool {
-		n, err := strconv.Atoi(strings.TrimSpace(value))
-		return err == nil && len(strings.TrimSpace(value)) == 4 && 1800 <= n && n <= 2200
-	}
-
 	if last := len(names) - 1; last > 0 && names[last] == "" && len(columns[last]) == 0 { // each line ends in a delimiter
 		names = names[:last]
 	}
@@ -166,13 +161,23 @@ func isHeaderOfYears(names []string, columns [][]string) bool {
 		if !isYear(names[i]) || i > first && (order == 0 || strings.Compare(names[i-1], names[i]) != order) {
 			return false
 		}
-		if others := slices.DeleteFunc(slices.Clone(columns[i]), isYear); 2*len(others) < len(columns[i]) {
+		if areMostlyYears(columns[i]) {
 			return false
 		}
 	}
 
 	_, isNumber := parseNumberLiteral([]byte(names[0]))
 	return !isNumber
+}
+
+func isYear(value string) bool {
+	n, err := strconv.Atoi(strings.TrimSpace(value))
+	return err == nil && len(strings.TrimSpace(value)) == 4 && 1800 <= n && n <= 2200
+}
+
+func areMostlyYears(values []string) bool {
+	others := slices.DeleteFunc(slices.Clone(values), isYear)
+	return 2*len(others) < len(values)
 }
 
 // isPandasDefaultHeader reports whether the names are the default header that pandas writes: an empty name above the

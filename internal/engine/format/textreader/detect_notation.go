@@ -86,25 +86,30 @@ func (g *columnGuess) fitsOnlyPoint() bool { return g.point.fits() && !g.comma.f
 // tableNotation is what the columns of a table show about its numbers.
 type tableNotation struct {
 	*Dialect
-	hasPoints, hasCommas bool // a column fits only PointNotation, or only CommaNotation
+	hasPoints, hasCommas bool // a column of numbers fits only PointNotation, or only CommaNotation
 	hasPointGroups       bool // a column that fits only PointNotation has thousands separators
 	usesCommas           bool // the table evidently has decimal commas, and nothing contradicts that
 }
 
 func inferTableNotation(d *Dialect, columns []columnGuess) tableNotation {
 	t := tableNotation{Dialect: d}
-	isEvident := d.Delimiter == ";"
+	var hasEvidentCommas, hasLabels bool
+	hasSemicolons := d.Delimiter == ";"
 	for i := range columns {
 		switch g := &columns[i]; {
 		case g.fitsOnlyComma():
 			t.hasCommas = true
-			isEvident = isEvident || g.comma.isUnmistakable || d.Delimiter == "\t" && g.comma.hasLongFraction
-		case g.fitsOnlyPoint() && g.point.example != "" && g.point.versionDetector.findVersionPair() == nil:
+			hasEvidentCommas = hasEvidentCommas || g.comma.isUnmistakable || (hasSemicolons || d.Delimiter == "\t") && g.comma.hasLongFraction
+		case !g.fitsOnlyPoint() || g.point.example == "" || g.point.versionDetector.findVersionPair() != nil:
+		// Sheets with decimal commas also have points in outline numbers, versions and dates such as 24.12.
+		case hasSemicolons && !g.point.hasGroups && !g.point.versionDetector.hasEvidentDecimal:
+			hasLabels = true
+		default:
 			t.hasPoints = true
 			t.hasPointGroups = t.hasPointGroups || g.point.hasEvidentGroups
 		}
 	}
-	t.usesCommas = t.hasCommas && isEvident && !t.hasPoints
+	t.usesCommas = t.hasCommas && !t.hasPoints && (hasEvidentCommas || hasSemicolons && !hasLabels)
 	return t
 }
 

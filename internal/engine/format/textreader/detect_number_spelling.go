@@ -116,6 +116,7 @@ type versionNumberDetector struct {
 	distinctTexts      []string        // the distinct numbers, as they are written
 	seenValues         map[uint64]bool // the entries of distinctTexts, keyed by their digits and decimal places
 	hasNonVersionValue bool            // some value can't be a version, such as -1.5, 2.05, 2.00 or 1.5e3
+	hasEvidentDecimal  bool            // some value can only be a number (see mayBeLabel)
 	valueCount         int
 }
 
@@ -132,6 +133,7 @@ func (d *versionNumberDetector) addDecimal(text []byte, digits uint64, places in
 	// bits.
 	if places == 0 || text[0] == '-' {
 		d.hasNonVersionValue = true
+		d.hasEvidentDecimal = true
 	} else if key := digits<<5 | uint64(places); !d.seenValues[key] {
 		if d.seenValues == nil {
 			d.seenValues = map[uint64]bool{}
@@ -139,6 +141,7 @@ func (d *versionNumberDetector) addDecimal(text []byte, digits uint64, places in
 		d.seenValues[key] = true
 		d.distinctTexts = append(d.distinctTexts, string(text))
 		d.hasNonVersionValue = d.hasNonVersionValue || places > 1 && text[len(text)-places] == '0'
+		d.hasEvidentDecimal = d.hasEvidentDecimal || !mayBeLabel(unsafeString(text))
 	}
 }
 
@@ -192,34 +195,47 @@ func (c *Column) MergeSampledVersions(earlier string) {
 // the point usually go higher in prices and measurements, so 9.50 is a number beside both 9.5 and 9.9.
 const maxPlausibleMinorVersion = 39
 
+// rivalMinorVersions are the pairs of minor versions that suggest versions if they have the same major version: those
+// that a DOUBLE makes equal, and 3.10 with its closest predecessors. Unless a pair isStrong, it doesn't count beside a
+// number with an implausible minor version.
+var rivalMinorVersions = []struct {
+	a, b     string
+	isStrong bool
+}{
+	{"1", "10", true}, {"1", "100", true}, {"2", "20", false}, {"3", "30", false},
+	{"6", "10", false}, {"7", "10", false}, {"8", "10", false}, {"9", "10", false},
+}
+
+// isSmallOrdinal reports whether digits could be a part of a version, an outline number or a date.
+func isSmallOrdinal(digits string) bool {
+	n, err := strconv.Atoi(digits)
+	return err == nil && len(digits) <= 2 && n <= maxPlausibleMinorVersion
+}
+
+// mayBeLabel reports whether an unsigned decimal could be an outline number, a version, or a day with its month. That is
+// true of 1.2, 0.9 and 24.12, but not of 9.75, 1250.5 and 0.25.
+func mayBeLabel(number string) bool {
+	major, minor, _ := strings.Cut(number, ".")
+	return isSmallOrdinal(major) && isSmallOrdinal(minor) && (major != "0" || len(minor) == 1)
+}
+
 // versionRivals returns the texts that would look like versions beside the given numbers, each with one such number.
-// 3.10 and 3.100 are always rivals of 3.1, because a DOUBLE makes them equal. 3.10 and 3.9 are rivals unless a number
-// has an implausible minor version.
 func versionRivals(numbers []string) map[string]string {
 	hasHighMinor := slices.ContainsFunc(numbers, func(text string) bool {
 		_, minor, _ := strings.Cut(text, ".")
-		n, err := strconv.Atoi(minor)
-		return err != nil || n > maxPlausibleMinorVersion
+		return !isSmallOrdinal(minor)
 	})
 
 	rivals := map[string]string{}
 	for _, text := range numbers {
 		major, minor, _ := strings.Cut(text, ".")
-		switch minor {
-		case "1":
-			rivals[major+".100"] = text
-		case "100":
-			rivals[major+".1"] = text
-		}
-		for tens := 10; tens <= maxPlausibleMinorVersion; tens += 10 {
-			round := strconv.Itoa(tens)
-			if minor == round[:1] || len(minor) == 1 && !hasHighMinor {
-				rivals[major+"."+round] = text
-			}
-			for digit := 0; digit <= 9 && minor == round; digit++ {
-				if digit == tens/10 || !hasHighMinor {
-					rivals[major+"."+strconv.Itoa(digit)] = text
-				}
+		for _, pair := range rivalMinorVersions {
+			switch {
+			case hasHighMinor && !pair.isStrong:
+			case minor == pair.a:
+				rivals[major+"."+pair.b] = text
+			case minor == pair.b:
+				rivals[major+"."+pair.a] = text
 			}
 		}
 	}

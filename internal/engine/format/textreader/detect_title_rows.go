@@ -11,16 +11,29 @@ import (
 // whether that row is a header.
 
 // IsMostlyEmpty reports whether a row could be a title: it has values in fewer than half of the table's columns, or
-// only in the first.
+// only in the first, or only a label and its value, as in "Date:,05.01.2026,,".
 func IsMostlyEmpty(fields []string, width int) bool {
-	filled := 0
+	switch filled := countFilled(fields); {
+	case 2*filled < width:
+		return true
+	case filled == 1:
+		return width > 1 && !isBlank(fields[0])
+	case filled == 2:
+		return width > 2 && isLabel(fields[0]) && !slices.ContainsFunc(fields[1:], isLabel)
+	}
+	return false
+}
+
+func countFilled(fields []string) (filled int) {
 	for _, field := range fields {
 		if !isBlank(field) {
 			filled++
 		}
 	}
-	return 2*filled < width || width > 1 && filled == 1 && !isBlank(fields[0])
+	return filled
 }
+
+func isLabel(field string) bool { return strings.HasSuffix(strings.TrimSpace(field), ":") }
 
 func isBlank(field string) bool { return strings.TrimSpace(field) == "" }
 
@@ -29,19 +42,26 @@ func (l *sampleLayout) countTitleRows(records []sampledRecord) int {
 	width, _ := mostCommonFieldCount(records)
 	var titles [][]string
 	isPadded := false
+	needsEmptyRow := false
 	for i, r := range records[:min(len(records), maxPreambleLines)] {
 		fields, err := l.SplitFields(r.text)
+		filled := countFilled(fields)
+		mayBeHeader := isPadded && !needsEmptyRow && len(fields) == width
 		switch {
 		case err != nil:
 			return 0
 		case IsMostlyEmpty(fields, width):
-			titles = append(titles, fields)
 			isPadded = isPadded || len(fields) >= width
-		case isPadded && len(fields) == width && l.isHeaderBelowTitles(fields, records[i:], titles):
+			needsEmptyRow = needsEmptyRow && filled > 0
+		case mayBeHeader && l.isHeaderBelowTitles(fields, records[i:], titles):
 			return i
+		// A row such as "Date,05.01.2026,," belongs to the title above it if an empty row sets both apart from the header.
+		case isPadded && filled == 2 && width > 2 && !slices.ContainsFunc(titles[0], IsCommonColumnName):
+			needsEmptyRow = true
 		default:
 			return 0
 		}
+		titles = append(titles, fields)
 	}
 	return 0
 }
@@ -55,14 +75,17 @@ func (l *sampleLayout) isHeaderBelowTitles(names []string, records []sampledReco
 
 	// Every column with values needs a name, except for the first, which may label the rows.
 	recursAsValue := false
+	words := slices.Clone(names)
 	for i, name := range names {
 		isMissing := isBlank(name) && i > 0 && len(columns[i]) > 0
-		if isMissing || l.classifyValue(name) == classNumber {
+		if i > 0 && isYear(name) && !areMostlyYears(columns[i]) { // a possible name, but no evidence
+			words[i] = ""
+		} else if isMissing || l.classifyValue(name) == classNumber {
 			return false
 		}
 		recursAsValue = recursAsValue || slices.Contains(columns[i], name)
 	}
-	if l.areWordsAboveTypedValues(names, columns) {
+	if l.areWordsAboveTypedValues(words, columns) {
 		return true
 	}
 

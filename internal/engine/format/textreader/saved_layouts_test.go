@@ -20,6 +20,10 @@ func TestDetectCSV_SkipsTitleRows(t *testing.T) {
 		{"Report,,,\n,v,w,\nx,1,2,\n", "skip 1; column0, v BIGINT, w BIGINT, column3, 1 good"},
 		{"Report,,\nname,v,w\nname,1,2\n", "skip 1; name, v BIGINT, w BIGINT, 1 good"},
 		{"Report,,\nname,city,a\nAnn,Graz,x\n", "skip 1; name, city, a, 1 good"},
+		{"Report;;;\nDate:;05.01.2026;;\n;;;\nitem;qty;p;r\na;1;2;3\n", "delimiter ;; skip 3; item, qty BIGINT, p BIGINT, r BIGINT, 1 good"},
+		{"Date:,05.01.2026,\nk,v,w\nx,1,2\n", "skip 1; k, v BIGINT, w BIGINT, 1 good"},
+		{"Report,,\nYear,2026,\nBy,Ann,\n,,\nk,v,w\nx,1,2\n", "skip 4; k, v BIGINT, w BIGINT, 1 good"},
+		{"Report,,\nitem,2025,Total\nx,1,2\n", "skip 1; item, 2025 BIGINT, Total BIGINT, 1 good"},
 		{"Report,,\n,,\na,b,c\nx,y,z\n", "skip 2; a, b, c, 1 good"},
 	})
 }
@@ -30,6 +34,10 @@ func TestDetectCSV_KeepsSparseHeaderAndRecords(t *testing.T) {
 		{",a\n0,x\n1,y\n", "column0 BIGINT, a, 2 good"},
 		{"id,,,\n1,,,\n2,,,\n", "id BIGINT, column1, column2, column3, 2 good"},
 		{"name,,\nann,x,y\nbob,z,w\n", "name, column1, column2, 2 good"},
+		{"a,b,,\n,,,\nw,x,y,z\np,q,r,s\n", "a, b, column2, column3, 3 good"},
+		{"Name:,Age,\nann,3,\nbob,4,x\n", "Name:, Age BIGINT, column2, 2 good"},
+		{"who,,\nann,x,\nbob,y,absent\ncy,z,1\ndi,z,2\n", "column0, column1, column2, 5 good"},
+		{"ann,,\nbob,2025,1\ncy,3,4\n", "column0, column1 BIGINT, column2 BIGINT, 3 good"},
 		{"1,,\n2,x,y\n3,z,w\n", "column0 BIGINT, column1, column2, 3 good"},
 		{"ann,,\nbob,1,2\ncy,3,4\n", "column0, column1 BIGINT, column2 BIGINT, 3 good"},
 		{"ann,,\nbob,x,true\ncy,y,false\n", "column0, column1, column2 BOOLEAN, 3 good"},

@@ -75,25 +75,35 @@ func (in *Input) applyTypeWidenings(list []*pb.Widening) (changed []*workpb.Colu
 			continue
 		}
 		c := format.FindColumn(in.plan.GetColumns(), w.GetColumn())
-		// The column was empty in the sample, but has values after all. Start from BIGINT, which text still widens
-		// to VARCHAR.
-		if c.GetEmpty() {
-			c.Type = "BIGINT"
-			c.Empty = false
-			in.plan.PassedOn = append(in.plan.PassedOn, c.GetName())
-		} else {
-			wider := textreader.WidenTypes(c.GetType(), w.GetWider())
-			isWider := wider != "" && wider != c.GetType()
-			if !c.GetGuessed() || !isWider {
-				continue
-			}
+		wider := textreader.WidenTypes(c.GetType(), w.GetWider())
+		switch {
+		case c.GetEmpty():
+			in.typeEmptyColumn(c, w)
+		case c.GetGuessed() && wider != "" && wider != c.GetType():
+			in.widenColumn(c, wider, w.GetValue())
+		default:
+			continue
 		}
-		in.widenColumn(c, cmp.Or(textreader.WidenTypes(c.GetType(), w.GetWider()), c.GetType()), w.GetValue())
 		if !slices.Contains(changed, c) {
 			changed = append(changed, c)
 		}
 	}
 	return changed
+}
+
+// typeEmptyColumn chooses a type for a column that was empty in the sample, but has values after all. Text may still
+// widen that type to VARCHAR.
+func (in *Input) typeEmptyColumn(c *workpb.Column, w *pb.Widening) {
+	c.Empty = false
+	in.plan.PassedOn = append(in.plan.PassedOn, c.GetName())
+	if detected := in.detectedColumns[c]; detected != nil && w.GetWider() == "DATE" && w.GetValue() != "" {
+		csv := in.Source.GetCsv()
+		detected.DetectDatesFrom(w.GetValue(), csv.GetDateFormat(), csv.GetTimestampFormat())
+		in.applyDetectedType(c)
+		return
+	}
+	c.Type = "BIGINT"
+	in.widenColumn(c, cmp.Or(textreader.WidenTypes(c.GetType(), w.GetWider()), c.GetType()), w.GetValue())
 }
 
 // widenColumn changes the type of a column because of a value that didn't fit. If the column becomes text, it gets the

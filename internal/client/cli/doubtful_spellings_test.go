@@ -44,10 +44,10 @@ func TestDoubtfulColumns_Nanoseconds(t *testing.T) {
 		"a.jsonl": `{"id":1,"t":"` + early + `"}` + "\n" + `{"id":2,"t":"` + late + `"}` + "\n",
 	}
 	w := newInProcessWorkspace(t, files)
-	for file, text := range files {
+	for file := range files {
 		const query = "SELECT arg_max(id, t) AS id FROM input"
 		w.want(w.run("", "run", query, file), 1, "", "--types 't TIMESTAMP WITH TIME ZONE'")
 		w.want(w.run("", "run", "--output-format", "csv", "--types", "t TIMESTAMPTZ", query, file), 0, "id\n2\n")
-		w.want(w.run("", "run", "SELECT id, t FROM input", file), 0, text)
+		w.want(w.run("", "run", "SELECT id, t FROM input", file), 0, files["a.csv"])
 	}
 }

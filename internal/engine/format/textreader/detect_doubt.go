@@ -189,7 +189,8 @@ func (c *Column) KeepTextFor(value string) {
 	case isTime && isISOTime:
 		r.Type = TimestampTZ
 	case spelling.Exists() && spelling.IsDate == isTime:
-		c.Type, c.Readings, c.Doubt = "VARCHAR", nil, spelling
+		c.Readings, c.Doubt = nil, spelling
+		c.applyFirstReading()
 		return
 	case isTime:
 		c.Doubt = Doubt{}

@@ -78,7 +78,8 @@ func (b *stageBuilder) passesFileContent(info function.Info) bool {
 // from the files' paths.
 func (b *stageBuilder) jsonLacksPathColumn(info function.Info) bool {
 	isInPath := func(field *workpb.Column) bool { return len(b.source.inferred.PartitionValues(field.GetName())) > 0 }
-	return b.plan.GetFormat() == pb.Format_FORMAT_JSON && b.source.inferred.HasPathColumns() && slices.ContainsFunc(info.InputColumns, isInPath)
+	isJSON := b.plan.GetFormat() == pb.Format_FORMAT_JSON
+	return isJSON && b.source.inferred.HasPathColumns() && slices.ContainsFunc(info.InputColumns, isInPath)
 }
 
 // checkBytesColumns refuses to pass a JSON source's string through a query to a field of bytes. Without the query, the

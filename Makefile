@@ -165,7 +165,8 @@ chaos: ## Check that jobs end with exact results under random faults (DURATION=1
 	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestChaos_JobsEndExactlyUnderRandomFaults$$' -timeout 0 \
 		-chaos=$(DURATION) -chaos-seed=$(SEED) -program='$(abspath $(PROGRAM))'
 
-streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams; stop a called service; append for ten minutes.
+streams: ## Compare streams with batch jobs; kill and freeze workers, leaders, Kafka and PostgreSQL under streams; stop a called service; append for ten minutes.
+	$(SEQUENCES) -run TestStreams_ -lanes=2 -rapid.checks=25 | $(BRIEFLY)
 	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStream_ExecutorsDeliverExactlyOnceUnderFaults' -all-stream-faults -timeout 0
 	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStream_OutlastsServiceOutage' -outage 5m -timeout 0
 	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStream_SteadyLoad' -steady-load -timeout 0

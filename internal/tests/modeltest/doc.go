@@ -1,5 +1,5 @@
 // Package modeltest tests what a command does to the result of earlier commands. It runs random sequences of commands
-// with the real binary, and compares the destination with a simple model after each step. There are four kinds of
+// with the real binary, and compares the destination with a simple model after each step. There are five kinds of
 // sequence, and a matrix of features. All of them share environment_test.go, which runs the processes, and
 // tripwire_test.go, which kills a process in the middle of a commit.
 //
@@ -44,6 +44,15 @@
 //   - paid_call_test.go has the table of what happens between two runs, runs the job, and checks it.
 //   - paid_call_model_test.go predicts what a run does.
 //
+// # Stream sequences (TestStreams)
+//
+// A stream receives records with changing fields and types in random pieces, from several producers or from a log that
+// is rotated, while its worker and coordinator are killed. Each record must be in a row or a dead letter, unless the
+// stream has stopped before it, and the rows must equal those of a batch job over the records that were processed.
+//
+//   - stream_test.go has the table of queries, sends the records, and checks the results.
+//   - stream_generate_test.go has the table of changing fields.
+//
 // # The matrix (TestMatrix)
 //
 // matrix_test.go runs every combination of input, step, output and mode, and lists those that must be refused.
@@ -51,6 +60,6 @@
 // # Running the tests
 //
 // The tests need Linux, and LONG_TESTS=1. At full size, `make sequences` runs the write and retry sequences and the
-// matrix, and `make routines` runs the incremental and paid-call sequences. A failure prints its commands, and the
-// -rapid.seed that reproduces it.
+// matrix, `make routines` runs the incremental and paid-call sequences, and `make streams` runs the stream sequences. A
+// failure prints its commands, and the -rapid.seed that reproduces it.
 package modeltest

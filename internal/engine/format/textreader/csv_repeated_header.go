@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/millrace/millrace/internal/base/bom"
 )
@@ -67,6 +68,15 @@ func firstNamedField(names []string) int {
 	return max(slices.IndexFunc(names, func(name string) bool { return !strings.HasPrefix(name, unnamedColumnPrefix) }), 0)
 }
 
+// differsInFirstBytes rules out most cells without a function call. It reports false if a cell may begin with a space or
+// a byte order mark.
+func differsInFirstBytes(cell, name []byte) bool {
+	if len(cell) == 0 || len(name) == 0 || cell[0] <= ' ' || cell[0] >= utf8.RuneSelf {
+		return false
+	}
+	return cell[0] != name[0] || (len(cell) > 1 && len(name) > 1 && cell[1] != name[1])
+}
+
 // removeRepeatedHeaders removes the rows that repeat the header from the field table of a text. It runs for all rows,
 // so it first looks at only one field.
 func (d *Decoder) removeRepeatedHeaders(text []byte) {
@@ -81,6 +91,9 @@ func (d *Decoder) removeRepeatedHeaders(text []byte) {
 		cell := c.trimQuotesAndCR(c.rawCell(row))
 		if nameHasQuote {
 			cell = c.unescapedValue(row)
+		}
+		if differsInFirstBytes(cell, name) {
+			continue
 		}
 		if !bytes.Equal(bytes.TrimSpace(cell), name) && !strings.HasPrefix(unsafeString(cell), bom.UTF8) {
 			continue

@@ -557,7 +557,7 @@ func TestBannedCalls_NamesAreComparedWithSQLName(t *testing.T) {
 	// These files ignore the case of values or keywords, not of names.
 	exempt := []string{
 		"internal/engine/format/textreader/detect_header.go",
-		"internal/engine/format/textreader/detect_number_spelling.go",
+		"internal/engine/format/textreader/detect_markers.go",
 		"internal/engine/format/textreader/detect_uncertainty.go",
 	}
 	for function, folders := range map[string][]string{

@@ -187,6 +187,10 @@ func (l *leader) streamQueueNotes(job *state.Job) (notes []*pb.Note) {
 	if l.ledger.IsQueueFull(&job.StreamResults) {
 		notes = append(notes, note.StreamResultsFull.New("size", resources.FormatMemory(job.StreamResults.Len())))
 	}
+	if l.ledger.AreDeadLettersFull(job) {
+		size := resources.FormatMemory(job.DeadLetters.OutputBytes)
+		notes = append(notes, note.StreamDeadLettersFull.New("size", size, "job", l.idCodec.format(job.ID)))
+	}
 	if entry := l.getOrCreateJobEntry(job.ID); l.now < entry.producersWaitUntil {
 		notes = append(notes, entry.appendRefusal)
 	}

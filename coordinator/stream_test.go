@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -709,6 +710,68 @@ func TestAppend_WarnsIfProducersShareCSV(t *testing.T) {
 			if got := w.hasNote(id, note.StreamSharedCSV); got != (i > 0) {
 				t.Errorf("with %d producers, the job warns: %v", i+1, got)
 			}
+		}
+	})
+}
+
+// keepLate ends the driver's lease with one late record as a dead letter, out of ten records.
+func (d *fakeDriver) keepLate(text string, isLast bool) {
+	d.Helper()
+	outcome := newOutcome(d.lease, "checkpoint")
+	outcome.Class, outcome.IsLast = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, isLast
+	outcome.Counters = &pb.Counters{RecordsIn: 10, RecordsSkipped: 1}
+	outcome.LateDeadLetters = 1
+	outcome.DeadLetters = newOutcome(d.lease, text).GetOutput()
+	d.report(outcome)
+	if reason := d.nextAck().GetRefusalReason(); reason != "" {
+		d.Fatalf("the checkpoint was refused: %s", reason)
+	}
+	if !isLast {
+		d.lease = d.nextGrant()
+	}
+}
+
+func TestLateRecords_CountForMaxBadOnlyAtTheEnd(t *testing.T) {
+	count, percent := jobspec.NewBadRecordCountLimit, jobspec.NewBadRecordPercentLimit
+	for limit, isIncomplete := range map[*pb.BadRecordLimit]bool{count(0): true, count(2): true, count(3): false, percent(5): true, percent(10): false} {
+		withCoordinator(t, Config{}, func(w *testCoordinator) {
+			d := w.attachStreamWorker("w").startStream(func(s *pb.JobSpec) {
+				followsFile(s)
+				s.Limits = &pb.Limits{MaxBad: limit}
+			})
+			budget := d.lease.GetDeadLetterBudget()
+			d.keepLate("a", false)
+			d.keepLate("b", false)
+			if d.lease.GetDeadLetterBudget() != budget {
+				t.Errorf("--max-bad %s: late records have used up the budget for bad ones", limit)
+			}
+			d.keepLate("c", true)
+			job := must.Get(w.client.Get(w.ctx, d.id))
+			if job.GetState() != pb.JobState_JOB_STATE_PARTIAL || job.GetIncomplete() != isIncomplete {
+				t.Errorf("--max-bad %s: got %v", limit, job)
+			}
+		})
+	}
+}
+
+func TestDeadLetters_MakeStreamWaitUntilDropped(t *testing.T) {
+	withCoordinator(t, Config{maxStreamQueueBytes: 100}, func(w *testCoordinator) {
+		d := w.attachStreamWorker("w").startStream(followsFile)
+		for _, wantFull := range []bool{false, true} {
+			d.keepLate(strings.Repeat("x", 60), false)
+			if d.lease.GetDeadLettersFull() != wantFull || w.hasNote(d.id, note.StreamDeadLettersFull) != wantFull {
+				t.Fatalf("got the lease %v, want it and the job's notes to say full: %v", d.lease, wantFull)
+			}
+		}
+
+		must.OK(t, w.client.DropDeadLetters(w.ctx, d.id))
+		d.checkpoint(0, false)
+		if d.lease.GetDeadLettersFull() || w.hasNote(d.id, note.StreamDeadLettersFull) {
+			t.Error("the stream still waits")
+		}
+		d.checkpoint(0, true)
+		if job := must.Get(w.client.Get(w.ctx, d.id)); !job.GetIncomplete() {
+			t.Errorf("dropping the dead letters has made the result complete: %v", job)
 		}
 	})
 }

@@ -910,14 +910,17 @@ type Follow struct {
 	// How long a window stays open for late records. Default: 1s.
 	Late *durationpb.Duration `protobuf:"bytes,2,opt,name=late,proto3" json:"late,omitempty"`
 	// How long a file, partition or pipe can deliver no records before windows stop waiting for it.
-	// Default: 5s. If the records are over a minute old, the default is their age, so windows wait a day
-	// for a file of day-old records.
+	// Default: 1m, or the age of the records if that is longer, so windows wait a day for a file of
+	// day-old records.
 	Idle *durationpb.Duration `protobuf:"bytes,3,opt,name=idle,proto3" json:"idle,omitempty"`
 	// When an aggregation writes a group: `final` writes it once, when its window closes, and `changes`
 	// writes it after every change. Default: `final` for queries with windows, otherwise `changes`.
 	Results Results `protobuf:"varint,4,opt,name=results,proto3,enum=millrace.v1.Results" json:"results,omitempty"`
-	// Send late records to the dead letters. By default they are only counted.
-	KeepLate      bool `protobuf:"varint,5,opt,name=keep_late,json=keepLate,proto3" json:"keep_late,omitempty"`
+	// Send late records to the dead letters. This is the default, which only `drop_late` turns off.
+	KeepLate bool `protobuf:"varint,5,opt,name=keep_late,json=keepLate,proto3" json:"keep_late,omitempty"`
+	// Drop and count the records that arrive after their window has closed, so that they don't make the
+	// job partial. By default they become dead letters.
+	DropLate      bool `protobuf:"varint,6,opt,name=drop_late,json=dropLate,proto3" json:"drop_late,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -983,6 +986,13 @@ func (x *Follow) GetResults() Results {
 func (x *Follow) GetKeepLate() bool {
 	if x != nil {
 		return x.KeepLate
+	}
+	return false
+}
+
+func (x *Follow) GetDropLate() bool {
+	if x != nil {
+		return x.DropLate
 	}
 	return false
 }
@@ -3375,13 +3385,14 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\b_retriesB\t\n" +
 	"\a_weightB\f\n" +
 	"\n" +
-	"_speculate\"\x9a\x02\n" +
+	"_speculate\"\xbd\x02\n" +
 	"\x06Follow\x129\n" +
 	"\alatency\x18\x01 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\alatency\x128\n" +
 	"\x04late\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x05R\x04late\x128\n" +
 	"\x04idle\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x05R\x04idle\x129\n" +
 	"\aresults\x18\x04 \x01(\x0e2\x14.millrace.v1.ResultsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x05R\aresults\x12&\n" +
-	"\tkeep_late\x18\x05 \x01(\bB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x05R\bkeepLate\"}\n" +
+	"\tkeep_late\x18\x05 \x01(\bB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x05R\bkeepLate\x12!\n" +
+	"\tdrop_late\x18\x06 \x01(\bB\x04\xc8\xf3\x18\x04R\bdropLate\"}\n" +
 	"\x05Since\x126\n" +
 	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampB\x04\xc8\xf3\x18\x01H\x00R\x04time\x123\n" +
 	"\x03age\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x01H\x00R\x03ageB\a\n" +

@@ -309,6 +309,12 @@ func (j *job) badRecordCount() int64 {
 	return n
 }
 
+// lateDeadLetters returns how many of an outcome's dead letters are a stream's late records. They never stop the stream,
+// because their number depends on when records arrive.
+func lateDeadLetters(o *workpb.Outcome) int64 {
+	return max(min(o.LateDeadLetters, o.Counters.GetRecordsSkipped()), 0)
+}
+
 // badRecordsInOtherStages is the number of records that the job's other stages have dead-lettered.
 func (s *stage) badRecordsInOtherStages() uint64 {
 	return uint64(s.job.BadRecordCount() - s.durable.Counters.GetRecordsSkipped())

@@ -206,7 +206,7 @@ func (j *job) badRecordsAddedBy(o *workpb.Outcome) int64 {
 	if o.Kind == model.KindDeadLetter && j.IsExemptFromBadRecordLimit(model.RangeFromProto(o.Range), o.Counters) {
 		return 0
 	}
-	return o.Counters.GetRecordsSkipped()
+	return o.Counters.GetRecordsSkipped() - lateDeadLetters(o)
 }
 
 // newInvocationsFailure returns the failure of a job that fails because of failed invocations. It includes the details

@@ -37,6 +37,7 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 		IsLastCall:               batch.callRetriesExhausted,
 		HasSuccessfulCall:        stage.hasSuccessfulCall(),
 		DeadLetterBudget:         batch.deadLetterBudget(),
+		DeadLettersFull:          l.AreDeadLettersFull(stage.job.Job),
 	}
 
 	// A search for a bad record needs the failure that led to it.

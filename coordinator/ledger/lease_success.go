@@ -151,6 +151,7 @@ func (l *Ledger) logRangeDoneAndAdvanceJob(stage *stage, worker *workers.Worker,
 		IsLast:      outcome.IsLast && (stage.role == roleStream || model.RepeatStep(stage.plan) != nil),
 
 		CheckpointedInputBytes: outcome.CheckpointedInputBytes,
+		LateDeadLetters:        lateDeadLetters(outcome),
 	}
 	// Log the slot time about once a second, and also if this may be the job's last fact, which must include all
 	// remaining slot time.

@@ -145,6 +145,12 @@ func (l *Ledger) IsQueueFull(queue *state.StreamQueue) bool {
 	return queue.Len() >= l.cfg.MaxStreamQueueBytes
 }
 
+// AreDeadLettersFull reports whether a stream must wait until its dead letters are dropped. They have the same limit as its
+// queues, because they too could grow for ever. The lease that reaches the limit may exceed it.
+func (l *Ledger) AreDeadLettersFull(job *state.Job) bool {
+	return job.Settings.IsStream && job.DeadLetters.OutputBytes >= l.cfg.MaxStreamQueueBytes
+}
+
 // admitQueueEntry reports whether a request with the given response is to be logged. It changes the response to a
 // refusal if the job's owner doesn't have memoryBytes left, and deletes data that is not logged.
 func (l *Ledger) admitQueueEntry(response *Response, data *workpb.Output, memoryBytes int) bool {

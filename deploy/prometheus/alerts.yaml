@@ -112,7 +112,7 @@ groups:
           summary: Records have come too late for the windows of the stream {{ $labels.id }}
           description: >-
             They are missing from its results. `millrace get {{ $labels.id }}` counts them. Raise --late with
-            `millrace update`, or send them to the dead letters with --keep-late.
+            `millrace update`, or --idle if the input has pauses.
 
       - alert: MillraceStreamHasDeadLetters
         expr: >-

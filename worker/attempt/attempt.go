@@ -187,6 +187,7 @@ func completeSuccessfulOutcome(files *uploads.JobFiles, progress *ProgressTracke
 	if skipped := progress.skippedRecordsSummary(); skipped != nil {
 		outcome.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
 		outcome.Failure = skipped
+		outcome.LateDeadLetters = progress.lateDeadLetterCount()
 	}
 }
 

@@ -78,6 +78,7 @@ func (b *batchRun) initStepAttempt(files *uploads.JobFiles, reads []processor.Up
 		// How they handle failures.
 		SkipBadRecord:            b.skipBadRecord,
 		MaySkipBadRecords:        maySkipRecords,
+		AreDeadLettersFull:       lease.GetDeadLettersFull(),
 		MaySkipFailedInvocations: (maySkipRecords || lease.GetExemptsFailedInvocations()) && !stage.GetInvocations().GetOfItems(),
 		IsSplittable:             cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
 		StepLimits:               jobspec.NewLimitsByStep(job.GetSpec()),
@@ -112,6 +113,10 @@ func (b *batchRun) awaitRatePermit(ctx context.Context, step uint32) error {
 
 // skipBadRecord sends a record to the dead letters. It fails if the job allows no more bad records.
 func (b *batchRun) skipBadRecord(bad *processor.BadRecord) error {
+	if bad.IsLate {
+		b.progress.countLateRecord(bad)
+		return b.deadLetters.addSkippedRecord(bad)
+	}
 	if b.typeMismatches.tryWidenColumnTypesFor(bad) {
 		// The job will restart with wider types. Keep reading, because the rest of the batch may need even wider
 		// ones.

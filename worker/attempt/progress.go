@@ -54,6 +54,8 @@ type ProgressTracker struct {
 	firstFailedCall           *pb.PythonCall // the failed call of the first bad record; nil if it had none
 	firstFailureTrace         string         // the stack trace of that call
 	badRecordsExemptFromLimit int64          // the bad records that are failed invocations and don't count against the limit
+	lateRecordSamples         []*pb.BadRecord
+	lateRecordCount           int64 // a stream's late dead letters, which are not part of badRecordCount
 	// jobAllowsBadRecords means that the job has --max-bad. Other batches may have used up that allowance already.
 	jobAllowsBadRecords bool
 
@@ -213,7 +215,7 @@ func (p *ProgressTracker) fillCounters(c *pb.Counters) *pb.Counters {
 	defer p.mu.Unlock()
 	c.RecordsIn = p.recordsRead.Load()
 	c.BytesIn = p.bytesRead.Load()
-	c.RecordsSkipped = p.badRecordCount
+	c.RecordsSkipped = p.badRecordCount + p.lateRecordCount
 	c.Custom = maps.Clone(p.customCounters)
 	c.Notes = slices.Clone(p.notes)
 	return c

@@ -2,6 +2,7 @@ package attempt
 
 import (
 	"fmt"
+	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -37,6 +38,23 @@ func (p *ProgressTracker) countBadRecord(bad *pb.BadRecord, lease *workpb.Lease,
 		return p.badRecordLimitError(limit)
 	}
 	return nil
+}
+
+// countLateRecord counts a late record that a stream keeps as a dead letter. The budget doesn't apply to it.
+func (p *ProgressTracker) countLateRecord(late *processor.BadRecord) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.lateRecordCount++
+	if len(p.lateRecordSamples) < protocol.MaxReportedBadRecords {
+		p.lateRecordSamples = append(p.lateRecordSamples, format.BadRecordToProto(late))
+	}
+}
+
+// lateDeadLetterCount returns the number of calls of countLateRecord.
+func (p *ProgressTracker) lateDeadLetterCount() int64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.lateRecordCount
 }
 
 // recordFirstFailedCall saves the failed call and the stack trace of the batch's first bad record. Call it before
@@ -96,9 +114,11 @@ func (p *ProgressTracker) badRecordLimitError(limit uint64) error {
 func (p *ProgressTracker) skippedRecordsSummary() *pb.Failure {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.badRecordCount == 0 {
+	count := p.badRecordCount + p.lateRecordCount
+	if count == 0 {
 		return nil
 	}
-	message := fmt.Sprintf("%d bad records were skipped", p.badRecordCount)
-	return &pb.Failure{Message: message, ExitStatus: -1, BadRecords: p.badRecordSamples}
+	samples := slices.Concat(p.badRecordSamples, p.lateRecordSamples)
+	samples = samples[:min(len(samples), protocol.MaxReportedBadRecords)]
+	return &pb.Failure{Message: fmt.Sprintf("%d bad records were skipped", count), ExitStatus: -1, BadRecords: samples}
 }

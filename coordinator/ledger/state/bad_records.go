@@ -42,13 +42,16 @@ func (job *Job) IsResultIncomplete() bool {
 }
 
 // isWithinBadRecordLimit reports whether the user has set a limit that allows all bad records of the job. Normally the
-// ledger fails a job that exceeds its limit. However, it doesn't count items that also failed in the previous run, and
-// a retry can lower the limit.
+// ledger fails a job that exceeds its limit. However, it doesn't count items that also failed in the previous run or a
+// stream's late records, and a retry can lower the limit.
 func (job *Job) isWithinBadRecordLimit() bool {
 	items := float64(job.FragmentCount)
 	switch {
 	case job.Settings.Limits.GetMaxBad() == nil:
 		return false
+	case job.Settings.IsStream && job.Stages[1].BadRecordsExemptFromLimit > 0:
+		counters := job.Stages[1].Counters
+		items = float64(max(counters.GetRecordsIn(), counters.GetRecordsSkipped()))
 	case job.BadRecordLimit().MaxFraction > 0 && job.Plan.GetBookmark().GetFailedBefore() == 0:
 		return true
 	case protocol.TracksItemsByValue(job.Plan.GetBookmark()):

@@ -110,6 +110,7 @@ func (job *Job) recordDoneRangeTotals(stage *Stage, r model.Range, f *facts.Rang
 		}
 	}
 
+	stage.BadRecordsExemptFromLimit += f.LateDeadLetters
 	stage.Counters = model.AddCounters(stage.Counters, f.Counters)
 	job.PauseClock.advancePauseStartTo(model.Time(f.At))
 	stage.BatchCount++

@@ -56,7 +56,7 @@ type Stage struct {
 	DeadLetteredRanges batching.PositionSet
 	DeadLetterCounters *pb.Counters
 	// BadRecordsExemptFromLimit counts the items in DeadLetteredRanges that count against no limit; see
-	// Job.IsExemptFromBadRecordLimit.
+	// Job.IsExemptFromBadRecordLimit. In a stream, it counts the late records among the dead letters.
 	BadRecordsExemptFromLimit int64
 	// DeadLetterPositions holds the positions in Job.DeadLetters of the dead letters that come from this stage.
 	DeadLetterPositions batching.PositionSet

@@ -143,7 +143,7 @@ func TestAlerts_FireInRealPrometheus(t *testing.T) {
 	prometheus.awaitFiringAlerts("WorkersCrash")
 
 	const windows = "--sql=SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, sum(n) FROM input GROUP BY ALL"
-	healthy, late, lossy, strict := follow("healthy", windows), follow("late", windows), follow("lossy", windows), follow("strict", windows, "--max-bad=0")
+	healthy, late, lossy, strict := follow("healthy", windows), follow("late", windows, "--keep-late=false"), follow("lossy", windows), follow("strict", windows, "--max-bad=0")
 	for _, id := range []string{healthy, late, lossy, strict} {
 		for job := (&pb.Job{}); job.GetStats().GetCounters().GetRecordsIn() == 0; {
 			w.decodeProtoJSON(w.mustStdout(w.run("", "get", "--json", id)), job)

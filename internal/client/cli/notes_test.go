@@ -324,8 +324,8 @@ func TestNotes_OfStreamsHaveWorkingRemedies(t *testing.T) {
 		})
 		return note.DroppedLate.FindIn(w.readNotesFromEvents("events"))
 	}
-	if late := lateWith(); late == nil || lateWith(late.GetRemedies()[1].GetFlags()...) != nil {
-		t.Errorf("the note is missing, or stays after its remedy: %v", late)
+	if late := lateWith("--keep-late=false"); late == nil || lateWith() != nil {
+		t.Errorf("the note is missing, or appears although the record is kept: %v", late)
 	}
 }
 

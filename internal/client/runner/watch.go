@@ -315,8 +315,7 @@ func (r *jobRun) reportEndedJob(rpcCtx context.Context, job *pb.Job) (err error)
 	if jobspec.SkipsExistingOutputs(r.spec) && deadLetterCount(job) > 0 && !view.OnlyInvocationsFailed(job.GetStats()) {
 		r.emitNote(note.IncompleteOutputs.New())
 	}
-	dropsLate := r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate()
-	if late := job.GetStats().GetCounters().GetCustom()["late"]; late > 0 && dropsLate {
+	if late := job.GetStats().GetCounters().GetCustom()["late"]; late > 0 && r.spec.GetFollow().GetDropLate() {
 		r.emitNote(note.DroppedLate.New("records", view.FormatCount(late, "late record was", "late records were")))
 	}
 	return r.emitDeadLetters(rpcCtx, job)

@@ -75,6 +75,8 @@ func ComputeIdentity(r *pb.SubmitJobRequest, client *workpb.ClientOptions) *work
 
 	// Remove the options that don't make it a different job.
 	delete(id.OptionHashes, "if_changed")
+	// Streams of the first release drop late records without this option, and --keep-late=false must still find them.
+	delete(id.OptionHashes, "follow.drop_late")
 	// Parquet row groups change only how the result travels, and the command line reads it either way.
 	if WantsParquetRowGroups(spec.GetSink()) {
 		delete(id.OptionHashes, "sink.extension")

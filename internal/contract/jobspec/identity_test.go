@@ -139,3 +139,13 @@ func TestSupersedes(t *testing.T) {
 		}
 	}
 }
+
+// The first release stored --keep-late=false as an absent field, so repeating such a command must find the same job.
+func TestIdentity_IgnoresDropLate(t *testing.T) {
+	stream := func(follow *pb.Follow) *workpb.JobIdentity {
+		return ComputeIdentity(&pb.SubmitJobRequest{Spec: &pb.JobSpec{Follow: follow}}, nil)
+	}
+	if got := DifferingOptions(stream(&pb.Follow{}), stream(&pb.Follow{DropLate: true})); len(got) > 0 {
+		t.Errorf("the same stream differs in %q", got)
+	}
+}

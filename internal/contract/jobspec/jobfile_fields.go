@@ -7,6 +7,8 @@ import (
 
 	"github.com/goccy/go-yaml/ast"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // This file decodes the mappings and lists of a job file into protobuf messages. A method's path argument names the
@@ -115,6 +117,12 @@ func (d *jobFileDecoder) decodeNamedField(path, name string, m protoreflect.Mess
 		return
 	}
 	d.decodeFieldValue(at, m, field, pair.Value)
+
+	// `keep_late: false` means the same as --keep-late=false, but the message can't tell it from an absent field.
+	if follow, is := m.Interface().(*pb.Follow); is && name == "keep_late" {
+		_, isBool := d.resolveAliases(pair.Value).(*ast.BoolNode)
+		follow.DropLate = follow.DropLate || isBool && !follow.KeepLate
+	}
 }
 
 // valuePosition returns the position of an entry's value, or of its key if the value starts on

@@ -309,8 +309,7 @@ var (
 		"the files of $name have changed while an earlier stage ran, and the job reads only those that it listed at its start. "+
 			"If a stage writes these files, have its program write to {out}, and read them with FROM input. Alternatively, run two jobs")
 	DroppedLate = defineKind("dropped_late", Notice,
-		"$records dropped; $1 keeps windows open longer, and $2 sends such records to the dead letters",
-		withUserValue(setField("follow.late", "")), setField("follow.keep_late", "true"))
+		"$records dropped; $1 keeps windows open longer", withUserValue(setField("follow.late", "")))
 )
 
 // The notes of a running stream. A note whose text has $time is emitted when the event first happens, and then at
@@ -320,8 +319,13 @@ var (
 	StreamDeadLetterSum = defineKind("stream_dead_letter_sum", Notice,
 		"$time UTC: sent $records to the dead letters in a minute; the last$detail")
 	StreamLate = defineKind("stream_late", Notice,
-		"$time UTC: dropped $records that came too late; $1 keeps windows open longer, and $2 sends such records to the dead letters",
-		withUserValue(setField("follow.late", "")), setField("follow.keep_late", "true"))
+		"$time UTC: $records came too late and $fate; $1 keeps windows open longer", withUserValue(setField("follow.late", "")))
+	StreamLateAfterIdle = defineKind("stream_late_after_idle", Notice,
+		"$time UTC: $records came too late and $fate, because windows closed while the input was idle; $1 makes them wait longer",
+		withUserValue(setField("follow.idle", "")))
+	StreamDeadLettersFull = defineKind("stream_dead_letters_full", Notice,
+		"the stream is waiting, because it has $size of dead letters: save them with millrace dead export $job, "+
+			"and then delete them with millrace dead drop $job")
 	StreamInput = defineKind("stream_input", Notice, "$time UTC: $message")
 	StreamWaits = defineKind("stream_waits", Notice,
 		"$time UTC: the stream waits and keeps trying, because $cause. A record is sent to the dead letters if it still "+

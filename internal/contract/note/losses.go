@@ -48,6 +48,7 @@ var requestedLosses = []lossGroup{
 		RecordsWait, RecordsUnreadable, EarlierDeadLetters, ItemsChanged, IncompleteOutputs, RetryCannotAdd, StreamDeadLetter,
 		StreamDeadLetterSum,
 	}},
+	{"--keep-late=false or --max-bad", []*Kind{DroppedLate, StreamLate, StreamLateAfterIdle}},
 	{"--if-changed", []*Kind{SkippedChanged, AddedTwice, ReplacedRuns, SkippedCommits, AppendMayRepeat, PartsGone}},
 	{"--on-gap", []*Kind{SkippedMessages}},
 	{"--skip-existing", []*Kind{SkippedExisting}},
@@ -92,7 +93,7 @@ var acceptedLosses = []lossGroup{
 	{"A watermark can follow only the times that the records have.", []*Kind{StreamTimeless, StreamFutureTimes, TimeAfterFilter}},
 	{"A mount or a clock is wrong, which Millrace can't tell from a correct one.", []*Kind{HostPassedOver, CursorAhead}},
 	{"A stream keeps running with the columns, windows and files that it has, and doesn't hold back what misses them.", []*Kind{
-		DroppedLate, StreamLate, StreamInput, UnknownField, UnknownFieldsSum, TableLacksColumn, PartsReplaced, LostWhileWaiting,
+		StreamInput, UnknownField, UnknownFieldsSum, TableLacksColumn, PartsReplaced, LostWhileWaiting,
 		StreamSharedCSV, JoinReorders, StaleRows, StoppedClock,
 	}},
 }
@@ -104,4 +105,5 @@ var harmlessKinds = []*Kind{
 	StreamContinues, ShortBatches, StreamInputFull, StreamResultsFull, StreamEarlierResults, SchemaChanged, RenamedFiles,
 	WaitingForTransactions, NoOutputFile, WaitingForValues, Misnamed, LargeBroadcast, UnusedTable, UnboundedDistinct, RunningTotals,
 	ClientNotice, SpeculationNeedsWorker, RetryRepeats, RetryStartsOver, RetryAppends, OutputOnWorkers, ChildAwaited, FunctionNotSent,
+	StreamDeadLettersFull,
 }

@@ -334,6 +334,8 @@ func (b *stageBuilder) checkStreamOptions() error {
 		remedy = "name the records' time for DISTINCT, as in ORDER BY ts"
 	}
 	switch follow := b.spec.GetFollow(); {
+	case follow.GetKeepLate() && follow.GetDropLate():
+		return processor.Fatal("the job's follow.keep_late and follow.drop_late contradict each other: leave one out")
 	case b.grouping == nil && follow.GetResults() != pb.Results_RESULTS_UNSPECIFIED:
 		return processor.Fatal("the job's follow.results can only be used with a query that groups records: leave it out")
 	case b.window != nil, b.distinct != nil && b.distinct.Window != nil: // the remaining options apply to the window
@@ -421,7 +423,8 @@ func lastOf[T any](list []T) T { return list[len(list)-1] }
 func (b *stageBuilder) buildStreamStage() *workpb.StagePlan {
 	first := b.stages[0]
 	rest := b.stages[1:]
-	step := &workpb.StreamStep{Rows: first.GetSteps(), Probe: b.eventTimeQuery}
+	step := &workpb.StreamStep{Rows: first.GetSteps(), Probe: b.eventTimeQuery, SourceTime: b.sourceTimeQuery}
+	step.KeepsLate = b.window != nil && !b.spec.GetFollow().GetDropLate()
 	stage := &workpb.StagePlan{
 		Name: first.GetName(), Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
 		Cut:    &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
@@ -476,6 +479,8 @@ type streamAnalysis struct {
 	// eventTimeQuery reads the records' time before any step can drop them. It is nil if no step drops records before
 	// the time is computed.
 	eventTimeQuery *workpb.TimeProbe
+	// sourceTimeQuery finds the records of late rows in the source. It is nil if that is unnecessary or impossible.
+	sourceTimeQuery *workpb.Step
 
 	distinct *streamDistinct // nil without a DISTINCT
 	// stepsUsingCurrentTime are the steps that read the current time, and that come after the last stage with state.
@@ -660,10 +665,16 @@ func (b *stageBuilder) decodeStreamSource(ctx context.Context, query string, spl
 	return err
 }
 
-// pruneWindowedColumns drops the columns that a windowed query doesn't read. It keeps all columns if late records are
-// dead-lettered, because those records must be complete.
+// pruneWindowedColumns drops the columns that a windowed query doesn't read. It keeps them if a late row would itself
+// become the dead letter, because its record can't be found in the source.
 func (b *stageBuilder) pruneWindowedColumns(ctx context.Context, split *sqlsplit.SplitPlan) (*sqlsplit.SplitPlan, error) {
-	if b.spec.GetFollow().GetKeepLate() || split.StreamGrouping.Window == nil {
+	w := split.StreamGrouping.Window
+	if w == nil {
+		return split, nil
+	}
+	steps := b.ensureStage().GetSteps()
+	readsSource := len(steps) == 1 && steps[0].GetSql().GetQuery() == sql.IdentityQuery
+	if !readsSource && !b.isTimeInSource(w.TimeOrigin) && !b.spec.GetFollow().GetDropLate() {
 		return split, nil
 	}
 	query := split.WholeQuery
@@ -681,14 +692,23 @@ func (b *stageBuilder) pruneWindowedColumns(ctx context.Context, split *sqlsplit
 // addWindowColumns adds the timeAndWindowColumns to the rows. It extends the last step if that only converts the rows.
 func (b *stageBuilder) addWindowColumns(w *sqlsplit.TimeWindow, traits sqlsplit.Traits) {
 	b.window = &workpb.Window{Start: w.PartialWindowStartExpr, Of: w.StartOfTimeQuery, Kind: w.Kind}
+	b.window.EarliestLocalTime = w.TimeOrigin.EarliestLocalTimeQuery
 	if w.ReadsClock {
 		b.window.NowUnixMicros = b.pinQueryTime()
 	}
 	b.eventTimeQuery = b.buildEventTimeQuery(w.TimeOrigin)
+	b.sourceTimeQuery = nil
+	if b.isTimeInSource(w.TimeOrigin) && !b.spec.GetFollow().GetDropLate() {
+		b.sourceTimeQuery = b.newTimeQueryStep(w.TimeOrigin, w.TimeOrigin.TimeExpr)
+	}
+	timeExpr := w.EventTimeExpr
+	if b.eventTimeQuery == nil && w.TimeOrigin.InstantExpr != "" {
+		timeExpr = w.TimeOrigin.InstantExpr
+	}
 
 	time, window := timeAndWindowColumns(b.lastOutput.columns)
 	query := fmt.Sprintf("SELECT %s, %s AS %s, %s AS %s FROM batch",
-		duckdb.ColumnNamesSQL(b.lastOutput.columns), w.EventTimeExpr, time.GetName(), w.RecordWindowStartExpr, window.GetName())
+		duckdb.ColumnNamesSQL(b.lastOutput.columns), timeExpr, time.GetName(), w.RecordWindowStartExpr, window.GetName())
 	timed := append(slices.Clone(b.lastOutput.columns), time, window)
 	steps := b.ensureStage().GetSteps()
 	if n := len(steps); n > 0 && steps[n-1].GetSql().GetQuery() == sql.IdentityQuery {

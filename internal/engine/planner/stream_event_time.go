@@ -1,12 +1,14 @@
 package planner
 
 import (
+	"cmp"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -33,15 +35,37 @@ func pythonPassThrough(o *pb.PythonOptions, columns []*workpb.Column) sqlsplit.U
 // buildEventTimeQuery returns the query that reads the records' time before any step can drop them. It returns nil if
 // the time of the final rows is just as good for the watermark.
 func (b *stageBuilder) buildEventTimeQuery(first sqlsplit.EventTimeOrigin) *workpb.TimeProbe {
-	if !first.MustComputeWatermark {
+	// The rows have only the local time if an earlier stage has converted the instant.
+	losesInstant := first.InstantExpr != "" && first.StageIndex < len(b.passThroughs)
+	if !first.MustComputeWatermark && !losesInstant {
 		return nil
 	}
-	step := &workpb.SqlStep{
-		Query:   "SELECT " + wrapInSQLTry(first.TimeExpr) + " AS time FROM batch",
+	step := b.newTimeQueryStep(first, cmp.Or(first.InstantExpr, first.TimeExpr))
+	return &workpb.TimeProbe{After: uint32(b.passThroughStepIndexes[first.StageIndex]), Step: step}
+}
+
+// newTimeQueryStep returns a step that computes a time for each record that reaches the origin's stage.
+func (b *stageBuilder) newTimeQueryStep(first sqlsplit.EventTimeOrigin, timeExpr string) *workpb.Step {
+	return &workpb.Step{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{
+		Query:   "SELECT " + wrapInSQLTry(timeExpr) + " AS time FROM batch",
 		Columns: b.passThroughs[first.StageIndex].InputColumns, Result: []*workpb.Column{{Name: "time", Type: "BIGINT"}},
+	}}}
+}
+
+// isTimeInSource reports whether earlier stages pass the records' time on from the source, so that a late row's record
+// can be found there by its time.
+func (b *stageBuilder) isTimeInSource(first sqlsplit.EventTimeOrigin) bool {
+	if first.IsTimeLost || first.StageIndex >= len(b.passThroughs) {
+		return false
 	}
-	stepIndex := b.passThroughStepIndexes[first.StageIndex]
-	return &workpb.TimeProbe{After: uint32(stepIndex), Step: &workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}}
+	return onlyConvertRecords(b.ensureStage().GetSteps()[:b.passThroughStepIndexes[first.StageIndex]])
+}
+
+// onlyConvertRecords reports whether steps pass on each record unchanged.
+func onlyConvertRecords(steps []*workpb.Step) bool {
+	return !slices.ContainsFunc(steps, func(s *workpb.Step) bool {
+		return s.GetRead() == nil && s.GetSql().GetQuery() != sql.IdentityQuery
+	})
 }
 
 // wrapInSQLTry wraps a time expression so that it gives NULL instead of an error for an invalid time. Such a record
@@ -58,6 +82,9 @@ func windowToleratingBadTimes(split *sqlsplit.SplitPlan) *sqlsplit.TimeWindow {
 	if w.IsTimeComputed && split.MayDropRecords && keepsPartialAggregates(split) {
 		w.EventTimeExpr = wrapInSQLTry(w.EventTimeExpr)
 		w.RecordWindowStartExpr = wrapInSQLTry(w.RecordWindowStartExpr)
+		if w.TimeOrigin.InstantExpr != "" {
+			w.TimeOrigin.InstantExpr = wrapInSQLTry(w.TimeOrigin.InstantExpr)
+		}
 	}
 	return &w
 }

@@ -108,6 +108,9 @@ func verifyPlanMessage(ctx context.Context, part proto.Message, spec *pb.JobSpec
 		if probe := p.GetProbe(); probe != nil && (probe.GetStep().GetSql() == nil || int(probe.GetAfter()) >= len(p.GetRows())) {
 			return processor.ForgedPlanError("it has a probe that is no query before a step")
 		}
+		if p.GetSourceTime() != nil && p.GetSourceTime().GetSql() == nil {
+			return processor.ForgedPlanError("it finds late records with a step that is no query")
+		}
 	case *workpb.Column:
 		if !sqlsplit.IsSafeTypeName(p.GetType()) {
 			return processor.ForgedPlanError("%.200q is not a column type", p.GetType())
@@ -168,9 +171,10 @@ func userCodeInStep(step *workpb.Step) proto.Message {
 func verifyWindowSQL(ctx context.Context, w *workpb.Window, deps Deps) error {
 	// Replace the parameter by a constant, because the check for queries doesn't allow parameters.
 	of := strings.ReplaceAll(w.GetOf(), "(? AS ", "(0 AS ")
+	local := strings.ReplaceAll(cmp.Or(w.GetEarliestLocalTime(), "SELECT NULL"), "(? AS ", "(0 AS ")
 	// The window of a DISTINCT has no start expression, so check NULL instead.
 	start := cmp.Or(w.GetStart(), "NULL")
-	for _, query := range []string{of, "SELECT (" + start + ")", "SELECT [" + start + "]"} {
+	for _, query := range []string{of, local, "SELECT (" + start + ")", "SELECT [" + start + "]"} {
 		if err := verifyQuery(ctx, &workpb.SqlStep{Query: query}, deps); err != nil {
 			return err
 		}

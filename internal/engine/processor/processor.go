@@ -402,6 +402,8 @@ type Attempt struct {
 	// MaySkipFailedInvocations means that the job may skip a record on which a program has failed. It applies to such
 	// records instead of MaySkipBadRecords.
 	MaySkipFailedInvocations bool
+	// AreDeadLettersFull means that a stream must take no input, because it has no room for more dead letters.
+	AreDeadLettersFull bool
 	// RetriesOnOtherHost means that another host tries the batch if it fails. See Lease.retries_on_other_host.
 	RetriesOnOtherHost bool
 	// DiagnoseFullDisk notes whether the worker's disk is full. A step calls it when a program has failed, before it
@@ -462,6 +464,9 @@ type BadRecord struct {
 	Cause error
 	// IsFailedInvocation means that the record is bad because a program's invocation for it has failed.
 	IsFailedInvocation bool
+	// IsLate means that the record has reached a stream after its window closed. No limit on bad records stops the stream
+	// for it, so it may be skipped even without Attempt.MaySkipBadRecords.
+	IsLate bool
 	// Call and Trace describe the failed call if a Python function has failed on the record. If a program has
 	// failed, Trace holds its standard error.
 	Call  *pb.PythonCall

@@ -26,6 +26,20 @@ type EpochResults struct {
 	ClosedWindowStart time.Time
 	// OnNote is called for each column whose values the sink changes. It may be nil.
 	OnNote func(*pb.Note)
+	// ReviseOffsets returns new offsets if the sink has rejected results, and otherwise nil; see FinalOffsets. It may be nil.
+	ReviseOffsets func() ([]byte, error)
+}
+
+// FinalOffsets returns the offsets that a RecordRejecter must commit, given those that Commit has received. Call it after
+// the last rejection. The offsets then refer to the dead letters, which would otherwise be lost in a crash.
+func (r *EpochResults) FinalOffsets(offsets []byte) ([]byte, error) {
+	if r.ReviseOffsets == nil {
+		return offsets, nil
+	}
+	if revised, err := r.ReviseOffsets(); err != nil || revised != nil {
+		return revised, err
+	}
+	return offsets, nil
 }
 
 // Write appends text. Write and WriteRecords let a step use EpochResults as its output.
@@ -114,7 +128,8 @@ func JoinOffsets(head, base []byte) []byte {
 	return bytes.Join([][]byte{head, base}, []byte{'\n'})
 }
 
-// RecordRejecter is a sink whose server can refuse individual records.
+// RecordRejecter is a sink whose server can refuse individual records. If it stores offsets, it commits those of
+// EpochResults.FinalOffsets.
 type RecordRejecter interface {
 	// OnReject sets the function that receives refused results. Call it before Commit. If the function returns an
 	// error, Commit fails with that error.

@@ -15,6 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream"
@@ -35,6 +36,8 @@ type appendedStream struct {
 	newStep func() processor.Step
 	// keepsInput turns the deletion off, so that the input is like a file, which any driver can read from its start.
 	keepsInput bool
+	follow     *pb.Follow
+	timeZone   string
 
 	lock         sync.Mutex
 	driver       *testDriver // the only driver whose lease is not void
@@ -42,7 +45,15 @@ type appendedStream struct {
 	leases       int64
 	deletedBytes int64
 	hasEnded     bool
-	deadLetters  int
+	deadLetters  []*processor.BadRecord
+	notes        []*pb.Note
+}
+
+func (s *appendedStream) deadLetterTexts() (texts []string) {
+	for _, letter := range s.deadLetters {
+		texts = append(texts, string(letter.Record))
+	}
+	return texts
 }
 
 // testDriver is a worker that runs the stream's driver.
@@ -54,6 +65,7 @@ type testDriver struct {
 	// The worker freezes for these times, before and after it fences the sink.
 	sleepBeforeFence, sleepAfterFence time.Duration
 	finishOutput                      func() error // may be nil
+	areDeadLettersFull                bool
 }
 
 type driverKey struct{}
@@ -84,7 +96,7 @@ var exactQueries = map[string]string{
 
 // newAppendedStream plans a query over one record for each letter of appendedKeys.
 func newAppendedStream(t *testing.T, query string) *appendedStream {
-	s := &appendedStream{t: t, began: time.Now(), to: &flakyTable{random: rand.New(rand.NewPCG(1, 1))}, objects: store.NewMemory()}
+	s := newUnplannedStream(t, nil)
 	for i, key := range appendedKeys {
 		s.lines = append(s.lines, record{i, string(key)}.line())
 	}
@@ -92,8 +104,13 @@ func newAppendedStream(t *testing.T, query string) *appendedStream {
 	return s
 }
 
+func newUnplannedStream(t *testing.T, lines []string) *appendedStream {
+	to := &flakyTable{random: rand.New(rand.NewPCG(1, 1))}
+	return &appendedStream{t: t, began: time.Now(), lines: lines, to: to, objects: store.NewMemory(), follow: lateBy(0)}
+}
+
 func (s *appendedStream) plan(job *workpb.JobContext, query string) {
-	s.newStep = planStream(s.t, job, query, lateBy(0), &replayableSource{sample: []byte(s.lines[0])}, stream.Deps{
+	s.newStep = planStream(s.t, job, query, s.follow, &replayableSource{sample: []byte(s.lines[0])}, stream.Deps{
 		CheckpointInterval: leaseLength, Store: s.objects,
 		OpenSource: func(context.Context) (sources.Source, error) { return sources.Appended{Read: s.read}, nil },
 		OpenSink:   func() (sink.Sink, error) { return sleepyWriter{&flakyTableWriter{flakyTable: s.to}}, nil },
@@ -156,19 +173,26 @@ func (d *testDriver) runLease() (accept func(), _ error) {
 	d.lock.Unlock()
 	var covered int64
 	var isLast bool
-	var deadLetters int
+	var deadLetters []*processor.BadRecord
 	a.MaySkipBadRecords = true
-	a.SkipBadRecord = func(*processor.BadRecord) error { deadLetters++; return nil }
+	a.TimeZone = d.timeZone
+	a.SkipBadRecord = func(bad *processor.BadRecord) error { deadLetters = append(deadLetters, bad); return nil }
+	a.LogNote = func(n *pb.Note) {
+		d.lock.Lock()
+		defer d.lock.Unlock()
+		d.notes = append(d.notes, n)
+	}
 	a.ReportCheckpointedInput = func(bytes int64) { covered = bytes }
 	a.MarkLastBatch = func() { isLast = true }
 	a.ReplacesDriver, d.replacesDriver = d.replacesDriver, false
 	a.FinishOutput = d.finishOutput
+	a.AreDeadLettersFull = d.areDeadLettersFull
 	err := d.step.Run(context.WithValue(d.t.Context(), driverKey{}, d), a, in, out)
 	return func() {
 		d.lock.Lock()
 		defer d.lock.Unlock()
 		d.checkpoint, d.leases, d.deletedBytes, d.hasEnded = out.Bytes(), a.StartPosition+1, covered, isLast
-		d.deadLetters += deadLetters
+		d.deadLetters = append(d.deadLetters, deadLetters...)
 	}, err
 }
 
@@ -243,17 +267,52 @@ func TestAppendedInput_SurvivesDriverCrashes(t *testing.T) {
 	})
 }
 
-func TestAppendedInput_BadRecordIsCountedOnceAcrossCrashes(t *testing.T) {
-	forEachQuery(t, "two crashes", func(t *testing.T, _ string, s *appendedStream) {
-		s.lines[27] = "not JSON\n"
+// Each case has a dead letter before a commit that no accepted checkpoint covers.
+func TestAppendedInput_DeadLettersSurviveCrashes(t *testing.T) {
+	crashTwice := func(t *testing.T, s *appendedStream) {
 		must.OK(t, s.newDriver().checkpointUntil(24))
 		s.sleepUntil(32)
 		s.newDriver().crashAfterLease()
 		s.newDriver().crashAfterLease()
 		s.finish()
-		if s.deadLetters != 1 {
-			t.Errorf("got %d dead letters, want 1", s.deadLetters)
+	}
+	wantOne := func(t *testing.T, s *appendedStream, text, reason string) {
+		t.Helper()
+		if got := s.deadLetterTexts(); len(got) != 1 || !strings.Contains(got[0], text) || !strings.Contains(s.deadLetters[0].Reason, reason) {
+			t.Errorf("got the dead letters %q, want one with %q", got, text)
 		}
+	}
+	forEachQuery(t, "bad", func(t *testing.T, _ string, s *appendedStream) {
+		s.lines[27] = "not JSON\n"
+		crashTwice(t, s)
+		wantOne(t, s, "not JSON", "JSON")
+	})
+	forEachQuery(t, "rejected", func(t *testing.T, _ string, s *appendedStream) {
+		s.lines[27] = record{27, rejectedKey}.line()
+		crashTwice(t, s)
+		wantOne(t, s, rejectedKey, "refused")
+	})
+	synctest.Test(t, func(t *testing.T) {
+		s := newAppendedStream(t, exactQueries["windows"])
+		s.lines[27] = record{3, "late"}.line()
+		crashTwice(t, s)
+		wantOne(t, s, "late", "too late")
+	})
+}
+
+func TestAppendedInput_WaitsWhileDeadLettersAreFull(t *testing.T) {
+	forEachQuery(t, "full", func(t *testing.T, _ string, s *appendedStream) {
+		d := s.newDriver()
+		must.OK(t, d.checkpointUntil(24))
+		covered := s.deletedBytes
+		d.areDeadLettersFull = true
+		must.OK(t, d.checkpointUntil(100))
+		if s.deletedBytes != covered || s.hasEnded {
+			t.Errorf("the stream has gone from position %d to %d", covered, s.deletedBytes)
+		}
+		d.areDeadLettersFull = false
+		must.OK(t, d.checkpointUntil(1000))
+		s.finish()
 	})
 }
 
@@ -263,6 +322,8 @@ func TestAppendedInput_SurvivesCrashAroundAsyncCheckpoint(t *testing.T) {
 	for _, isAccepted := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newAppendedStream(t, exactQueries["windows"])
+			s.lines[27] = record{3, "late"}.line() + record{27, rejectedKey}.line()
+			s.lines[28] = record{3, "late"}.line()
 			d := s.newDriver()
 			must.OK(t, d.checkpointUntil(24))
 			before := len(s.to.rows)
@@ -276,6 +337,9 @@ func TestAppendedInput_SurvivesCrashAroundAsyncCheckpoint(t *testing.T) {
 				accept()
 			}
 			s.finish()
+			if len(s.deadLetters) != 3 {
+				t.Errorf("got the dead letters %q, want two late and one rejected", s.deadLetterTexts())
+			}
 		})
 	}
 }

@@ -68,6 +68,8 @@ type progress struct {
 	HasKeyedState   bool                     `json:"PerKey,omitempty"`
 	LatestChangelog bookmark.StateChangesRef `json:"Changes,omitzero"`
 	AppliedTTLClock time.Duration            `json:"Watched,omitempty"`
+	// LatestDeadLetters is the latest object in the log of dead letters; see checkpoint_dead_letters.go.
+	LatestDeadLetters deadLetterLogRef `json:"DeadLetters,omitzero"`
 	// SavedWatermarks holds the watermarks of the fragments that are not idle. Committed offsets omit it.
 	SavedWatermarks *watermark.Tracker `json:"Clock,omitempty"`
 	// Tables describes the table snapshots that are stored in a checkpoint. Committed offsets omit it.
@@ -112,6 +114,7 @@ func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 		return fmt.Errorf("read the sink's progress: %w", err)
 	}
 	offsets.IsSoleWriter = offsets.IsSoleWriter && offsets.WriterJobID == d.job.GetJobId()
+	d.deadLetterLog.toRecover = offsets.LatestDeadLetters
 
 	isFromOtherState := offsets.StateJobID != d.StateJobID
 	switch {
@@ -121,10 +124,8 @@ func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 		return d.resumeFromReplacedJob(ctx, offsets)
 	case offsets.Epoch <= d.Epoch && offsets.CommitCount <= d.CommitCount: // nothing was committed after the checkpoint
 	case d.statefulFunc != nil:
-		d.reportLostDeadLetters(offsets)
 		return d.replayChangelog(ctx, offsets)
 	case d.state == nil || offsets.IsFinished: // there is no state to rebuild
-		d.reportLostDeadLetters(offsets)
 		d.progress = offsets.progress
 	case offsets.Epoch <= d.Epoch: // the checkpoint is a late one from a driver that was replaced
 		return processor.Fatal("the stream's checkpoint doesn't lead to the last results in its output, because two drivers ran at once: " +
@@ -137,21 +138,6 @@ func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 		d.replayTarget = offsets
 	}
 	return nil
-}
-
-// maxLostDeadLetters limits the dead letters that stand in for those that one crash has lost.
-const maxLostDeadLetters = 10_000
-
-// reportLostDeadLetters is called if the driver skips to the offsets without a replay. It reports an empty dead letter
-// for each bad record that it skips, so that the job doesn't end as if there had been none.
-func (d *driver) reportLostDeadLetters(offsets *committedOffsets) {
-	if offsets.UnsavedDeadLetters <= 0 || offsets.WriterJobID != d.job.GetJobId() {
-		return
-	}
-	lost := &processor.BadRecord{Offset: -1, Reason: "a bad record was left out just before the stream's worker failed, so its text and its error are lost"}
-	d.postponedReports = &postponedReports{}
-	count := min(offsets.UnsavedDeadLetters, maxLostDeadLetters)
-	d.postponedReports.reports.badRecords = slices.Repeat([]*processor.BadRecord{lost}, int(count))
 }
 
 // checkpointReader is a checkpoint whose progress has been decoded, and whose body is still unread.
@@ -182,6 +168,7 @@ func (d *driver) restoreCheckpoint(ctx context.Context, from *checkpointReader) 
 	}
 
 	d.fileDeletedAt = from.progress.FileDeletedAt
+	d.deadLetterLog.latest = from.progress.LatestDeadLetters
 	isCompatible := from.progress.isStateCompatible(d.plan, d.specDigest())
 	sameTypes := slices.Equal(from.progress.StateTypes, stateColumnTypes(d.plan))
 	from.progress.StateTypes = nil
@@ -196,7 +183,7 @@ func (d *driver) restoreCheckpoint(ctx context.Context, from *checkpointReader) 
 
 	d.progress = *from.progress
 	d.IsSoleWriter = d.IsSoleWriter && !d.startedInFirstLease
-	if d.SavedWatermarks != nil {
+	if d.SavedWatermarks != nil && d.SavedWatermarks.IsForLocalWindows == d.watermarks.IsForLocalWindows {
 		d.SavedWatermarks.AllowedLateness = d.watermarks.AllowedLateness
 		d.SavedWatermarks.IdleTimeout = d.watermarks.IdleTimeout
 		d.SavedWatermarks.ExtendIdleForOldData = d.watermarks.ExtendIdleForOldData
@@ -334,6 +321,7 @@ func (d *driver) beginCheckpoint(ctx context.Context, to io.Writer) (stateSnapsh
 		return nil, err
 	}
 	d.forgetDeletedFiles(time.Now())
+	d.checkpointDeadLetterLog()
 	d.CheckpointID = rand.Text()
 	d.SavedWatermarks = d.watermarks
 	d.FileDeletedAt = d.fileDeletedAt

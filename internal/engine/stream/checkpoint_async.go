@@ -97,6 +97,10 @@ func (l *leasedDriver) needsAsyncCheckpoint() bool {
 // writeAsyncCheckpoint writes a checkpoint in the background, and processes new records meanwhile. After a crash, a
 // new driver replays these records, as it does for all records between a checkpoint and the sink's committed offsets.
 func (l *leasedDriver) writeAsyncCheckpoint(to io.Writer) (err error) {
+	// The offsets will pass the dead letters so far before this checkpoint is accepted.
+	if err := l.writeDeadLetterLog(l.ctx); err != nil {
+		return err
+	}
 	write, err := l.beginCheckpoint(l.ctx, to)
 	if err != nil {
 		return err
@@ -147,11 +151,12 @@ func (l *leasedDriver) writeAsyncCheckpoint(to io.Writer) (err error) {
 
 // postponedReports holds the counts and bad records for input that a lease processed while its checkpoint was being
 // written. That input is not part of the checkpoint, so the driver's next lease reports them. After a crash, the
-// new driver finds them again in its replay.
+// new driver finds them again in its replay and in the log of dead letters.
 type postponedReports struct {
 	lock                    sync.Mutex
 	recordCount, inputBytes int64
 	reports                 bundleResult
+	deadLetters             []*processor.BadRecord // already in the log
 }
 
 // postponeReports redirects the attempt's reports into l.postponedReports for the rest of the lease.
@@ -175,13 +180,15 @@ func (l *leasedDriver) postponeReports() {
 		defer p.lock.Unlock()
 		p.reports.notes = note.MergeAttemptNotes(p.reports.notes, n)
 	}
-	if l.attempt.MaySkipBadRecords {
-		l.attempt.SkipBadRecord = func(bad *processor.BadRecord) error {
-			p.lock.Lock()
-			defer p.lock.Unlock()
-			p.reports.badRecords = append(p.reports.badRecords, bad)
-			return nil
+	reportNow := l.reportDeadLetter
+	l.reportDeadLetter = func(bad *processor.BadRecord) error {
+		if !l.attempt.MaySkipBadRecords && !bad.IsLate {
+			return reportNow(bad) // fails the lease
 		}
+		p.lock.Lock()
+		defer p.lock.Unlock()
+		p.deadLetters = append(p.deadLetters, bad)
+		return nil
 	}
 }
 
@@ -193,5 +200,13 @@ func (l *leasedDriver) sendPostponedReports() error {
 		return nil
 	}
 	l.attempt.ReportRead(p.recordCount, p.inputBytes)
+	for _, bad := range p.deadLetters {
+		if err := l.reportDeadLetter(bad); err != nil {
+			return err
+		}
+		if bad.IsLate {
+			l.shortenLeaseForDeadLetter(false, time.Now())
+		}
+	}
 	return l.reportBundleResult(&p.reports)
 }

@@ -169,6 +169,7 @@ func (l *leasedDriver) startBookmarkCopy(open checkpointOpener) (wait func() err
 		return func() error { return nil }
 	}
 	olderEpoch := l.olderCheckpointEpoch
+	hasLoggedDeadLetters := l.deadLetterLog.latest.Sequence > 0
 	wait = sync.OnceValue(func() error {
 		if l.bookmarkDraft != nil {
 			file, err := open(l.ctx)
@@ -180,7 +181,7 @@ func (l *leasedDriver) startBookmarkCopy(open checkpointOpener) (wait func() err
 				return err
 			}
 		}
-		l.deleteChangelogs(l.ctx, olderEpoch)
+		l.deleteChangelogs(l.ctx, olderEpoch, hasLoggedDeadLetters)
 		return nil
 	})
 	go wait() //nolint:errcheck // each caller gets the error
@@ -203,6 +204,6 @@ func (l *leasedDriver) writeFinalCheckpoint(out io.Writer) error {
 	if err := cmp.Or(writeErr, copyErr); err != nil {
 		return err
 	}
-	l.deleteChangelogs(l.ctx, l.Epoch)
+	l.deleteChangelogs(l.ctx, l.Epoch, false) // the job has its dead letters only once it accepts the checkpoint
 	return nil
 }

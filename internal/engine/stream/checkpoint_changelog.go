@@ -132,9 +132,9 @@ func (d *driver) loadKeyedStates(from *bufio.Reader) error {
 	return err
 }
 
-// deleteChangelogs deletes the objects up to an epoch (step 4).
-func (d *driver) deleteChangelogs(ctx context.Context, upToEpoch uint64) {
-	if d.usesChangelog() {
+// deleteChangelogs deletes the objects up to an epoch (step 4), including those of the log of dead letters.
+func (d *driver) deleteChangelogs(ctx context.Context, upToEpoch uint64, hasLoggedDeadLetters bool) {
+	if d.usesChangelog() || hasLoggedDeadLetters {
 		bookmark.DeleteStateChanges(ctx, d.store, d.changelogFolder(), upToEpoch)
 	}
 }

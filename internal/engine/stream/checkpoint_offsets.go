@@ -43,8 +43,6 @@ type committedOffsets struct {
 	ClosesAfterEpoch uint64        `json:"After"`
 	// HasPendingGroups is true if some groups have changes that the committed results don't include yet.
 	HasPendingGroups bool `json:"Pending,omitempty"`
-	// UnsavedDeadLetters counts the bad records before these offsets that only the next checkpoint reports.
-	UnsavedDeadLetters int64 `json:",omitempty"`
 }
 
 // encodeOffsets encodes the offsets for the next commit. It leaves out the fields that only a checkpoint needs.
@@ -53,7 +51,7 @@ func (d *driver) encodeOffsets() ([]byte, error) {
 		progress: d.progress, WriterJobID: d.job.GetJobId(), WindowCloses: d.closeHistory, ClosesAfterEpoch: d.olderCheckpointEpoch,
 	}
 	offsets.HasPendingGroups = d.state != nil && d.state.hasPendingGroups
-	offsets.UnsavedDeadLetters = d.unsavedDeadLetters
+	offsets.LatestDeadLetters = d.deadLetterLog.latest
 	offsets.CheckpointID = ""
 	offsets.SavedWatermarks = nil
 	offsets.FileDeletedAt = nil

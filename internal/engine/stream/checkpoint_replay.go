@@ -48,7 +48,9 @@ func (l *leasedDriver) replayToCommittedOffsets() error {
 			l.epochStartedAt = now
 			continue
 		}
-		if l.hasAppliedBundle && !l.isRebuildingState() && !now.Before(l.leaseEndsAt) {
+		// A checkpoint would include the recovered dead letters, which the rest of the replay would then repeat.
+		mayPause := l.hasAppliedBundle && !l.isRebuildingState() && len(l.deadLetterLog.recovered) == 0
+		if mayPause && !now.Before(l.leaseEndsAt) {
 			return nil // save the partial replay in a checkpoint
 		}
 

@@ -37,6 +37,7 @@
 //   - Each row and each window is written once, whether a commit fails before or after it takes effect.
 //     TestExactlyOnce_FilteredRows, TestExactlyOnce_Windows, TestStream_DeliversExactlyOnceUnderRandomFaults. A webhook
 //     stores no offsets, and receives results at least once.
+//   - So is each dead letter, with its text and its error. TestAppendedInput_DeadLettersSurviveCrashes.
 //   - A fenced driver commits nothing more. TestExactlyOnce_SimulatedKafkaFaults, TestEpochCommit_FencesRunningWriter.
 //   - The checkpoints and the commits form one history. Epochs can't tell two histories apart, because each driver counts
 //     its own. So the ledger refuses the checkpoint of a driver that was replaced, and such a driver commits nothing even

@@ -85,8 +85,9 @@ type driver struct {
 
 	recentActivity       recentActivity
 	lossReporter         lossReporter
-	warnedStalledWindows bool // see warnStalledWindows
-	warnedLostVariables  bool // see warnLostVariables
+	savedLateNoteKinds   []string // see reportLateRecords
+	warnedStalledWindows bool     // see warnStalledWindows
+	warnedLostVariables  bool     // see warnLostVariables
 
 	postDistinctSteps []chain.PreparedStep // the steps after a DISTINCT
 	postponedReports  *postponedReports    // counts that the previous lease left unreported; may be nil
@@ -97,7 +98,8 @@ type driver struct {
 	offsetsEncoder          offsetsEncoder
 	positionsSinceLastClose sources.Positions // of the fragments that have advanced since windows last closed
 	fileDeletedAt           map[string]int64  // see progress.FileDeletedAt
-	unsavedDeadLetters      int64             // see committedOffsets.UnsavedDeadLetters
+	deadLetterLog           deadLetterLog
+	closedWhileIdle         map[string]windowRange // for each fragment, the windows that last closed because it was idle
 
 	// What a replay needs; see checkpoint_replay.go and trimCloseHistory.
 	closeHistory                               []windowClose // the window closes after olderCheckpointEpoch
@@ -145,6 +147,7 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 	}
 	d.batching.BatchPolicy = batchPolicy
 	d.lossReporter.typeAdvice = rawJSONAdvice(job)
+	d.lossReporter.keepsLateRecords = d.keepsLateRecords()
 
 	d.pool = newExecutorPool(d.recordBundleTiming)
 	d.localExecutor = &localExecutor{steps: d.statelessSteps}
@@ -159,6 +162,7 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 	d.pool.executorsByID[d.pool.queue.AddExecutor(true)] = d.localExecutor
 
 	d.watermarks.ExtendIdleForOldData = follow.GetIdle() == nil
+	d.watermarks.IsForLocalWindows = plan.GetWindow().GetEarliestLocalTime() != ""
 	maps.Copy(d.Positions, plan.GetStart())
 	if plan.Since != nil {
 		d.MinWindowStart = watermark.UnixMicros(plan.GetSince())
@@ -243,11 +247,14 @@ type leasedDriver struct {
 	epochStartedAt   time.Time         // when the last epoch began; at first, when the lease began
 	hasAppliedBundle bool              // the lease has applied at least one bundle
 	totalStepTime    time.Duration     // the time that the steps took for the applied bundles
-	lateRecordCount  int64             // the number of records dropped as late
+	lateRecordCount  int64             // the number of late records
 	deadLetterCount  atomic.Int64      // records that were dead-lettered
 	pendingResults   sink.EpochResults // the results that are not committed yet
 	isCheckpointing  bool              // the lease's checkpoint is being written
 	stopDeadline     time.Time         // when a stopping job abandons its bundles; zero until a stop is requested
+
+	// reportDeadLetter passes a dead letter to the job. Unlike the attempt's SkipBadRecord, it doesn't log the letter.
+	reportDeadLetter func(*processor.BadRecord) error
 }
 
 // beginLease binds a driver to a lease of the given length. It wraps the attempt's SkipBadRecord and EmitNote, so that
@@ -258,13 +265,16 @@ func beginLease(ctx context.Context, d *driver, a *processor.Attempt, length tim
 	d.localExecutor.switchToLease(a)
 	d.addNote = a.EmitNote
 
-	l.attempt.SkipBadRecord = func(bad *processor.BadRecord) error {
+	l.attempt.SkipBadRecord = l.addDeadLetter
+	l.reportDeadLetter = func(bad *processor.BadRecord) error {
 		if err := a.SkipBadRecord(bad); err != nil {
 			return err
 		}
 		l.deadLetterCount.Add(1)
-		now := time.Now()
-		l.shortenLeaseForDeadLetter(d.lossReporter.recordDeadLetter(bad, now), now)
+		if !bad.IsLate { // reportLateRecords does this once for many records
+			now := time.Now()
+			l.shortenLeaseForDeadLetter(d.lossReporter.recordDeadLetter(bad, now), now)
+		}
 		return nil
 	}
 	l.attempt.EmitNote = func(n *pb.Note) {
@@ -296,8 +306,19 @@ func beginLease(ctx context.Context, d *driver, a *processor.Attempt, length tim
 	return l
 }
 
-// shortenLeaseForDeadLetter shortens the lease after a record was dead-lettered, because the record's dead letter is
-// saved only with the next checkpoint.
+// addDeadLetter makes a record a dead letter, unless it already became one before a crash.
+func (l *leasedDriver) addDeadLetter(bad *processor.BadRecord) error {
+	if l.takeRecoveredDeadLetter(bad) {
+		return nil
+	}
+	if err := l.reportDeadLetter(bad); err != nil {
+		return err
+	}
+	return l.logDeadLetter(bad)
+}
+
+// shortenLeaseForDeadLetter shortens the lease after a record was dead-lettered, because users see the dead letter only
+// after the next checkpoint.
 func (l *leasedDriver) shortenLeaseForDeadLetter(wasReportedAtOnce bool, now time.Time) {
 	end := now.Add(maxDeadLetterDelay)
 	switch hasLimit := l.job.GetSpec().GetLimits().GetMaxBad() != nil; {
@@ -307,8 +328,8 @@ func (l *leasedDriver) shortenLeaseForDeadLetter(wasReportedAtOnce bool, now tim
 			return
 		}
 	case hasLimit && l.state == nil:
-		// End the lease at once. The next bad record may exceed the limit and fail the lease. A stream without state
-		// doesn't replay, so this dead letter would then be lost.
+		// End the lease at once. The next bad record may exceed the limit and fail the job, which would then
+		// not show this dead letter.
 		end = now
 	}
 	if end.Before(l.leaseEndsAt) {
@@ -368,6 +389,9 @@ func (l *leasedDriver) replayAndFollow() (leaseOutcome, error) {
 	if err := l.sendPostponedReports(); err != nil {
 		return streamContinues, err
 	}
+	if err := l.recoverDeadLetters(); err != nil {
+		return streamContinues, err
+	}
 	if err := l.replayToCommittedOffsets(); err != nil {
 		return streamContinues, err
 	}
@@ -380,8 +404,25 @@ func (l *leasedDriver) replayAndFollow() (leaseOutcome, error) {
 	if l.mustCheckpointBeforeInput() {
 		return streamContinues, nil
 	}
+	if l.attempt.AreDeadLettersFull {
+		return l.waitForDeadLetterDrop()
+	}
 	l.warnLostVariables()
 	return l.followInput()
+}
+
+// waitForDeadLetterDrop spends a short lease without applying any input. The next lease says whether there is room for
+// dead letters again. The driver keeps running meanwhile, because a new one could not read a pipe again.
+func (l *leasedDriver) waitForDeadLetterDrop() (leaseOutcome, error) {
+	l.rescaleAndReport(time.Now())
+	select {
+	case <-time.After(maxDeadLetterDelay):
+		return streamContinues, nil
+	case <-l.stopRequested:
+		return streamEnded, nil
+	case <-l.ctx.Done():
+		return streamContinues, context.Cause(l.ctx)
+	}
 }
 
 // mustCheckpointBeforeInput reports whether a checkpoint must be written before new records are processed. This is the
@@ -507,10 +548,6 @@ func (l *leasedDriver) commitResults() error {
 			}
 		}
 	case !l.pendingResults.IsEmpty() || !l.pendingResults.ClosedWindowStart.IsZero():
-		l.unsavedDeadLetters = 0
-		if !l.isCheckpointing {
-			l.unsavedDeadLetters = l.deadLetterCount.Load()
-		}
 		if err := l.commitToSink(l.ctx, &l.pendingResults); err != nil {
 			return err
 		}
@@ -521,17 +558,27 @@ func (l *leasedDriver) commitResults() error {
 	return nil
 }
 
-// commitToSink commits results together with the driver's current offsets. The changelog is written first, because the
-// offsets refer to it.
+// commitToSink commits results together with the driver's current offsets. The changelog and the dead letters are written
+// first, because the offsets refer to them.
 func (d *driver) commitToSink(ctx context.Context, results *sink.EpochResults) error {
 	if err := d.writeChangelog(ctx); err != nil {
 		return err
 	}
 	d.CommitCount++
 	d.Bookmark = d.bookmarkDraft.GetMarker().GetId()
+	if err := d.writeDeadLetterLog(ctx); err != nil {
+		return err
+	}
 	offsets, err := d.encodeOffsets()
 	if err != nil {
 		return err
+	}
+	logged := d.deadLetterLog.latest
+	results.ReviseOffsets = func() ([]byte, error) {
+		if err := d.writeDeadLetterLog(ctx); err != nil || d.deadLetterLog.latest == logged {
+			return nil, err
+		}
+		return d.encodeOffsets()
 	}
 	results.OnNote = d.addNote
 	hasOutput := !results.IsEmpty()

@@ -80,6 +80,9 @@ func (l *leasedDriver) popFinishedBundles(e *epoch) (last *queueEntry, err error
 		if err := l.reportBundleResult(result); err != nil {
 			return nil, err
 		}
+		if err := l.reportLateRecords(result); err != nil {
+			return nil, err
+		}
 
 		if e.enqueuedAt.IsZero() { // the epoch's first bundle
 			e.recordsArrivedAt = task.bundle.chunks[0].ProducedAt.Add(l.minRecordAge)
@@ -143,9 +146,6 @@ func (l *leasedDriver) reportEpochCounts(e *epoch) {
 	if e.lateCount > 0 {
 		l.attempt.AddToCounter("late", e.lateCount)
 		l.lateRecordCount += e.lateCount
-		if !l.job.GetSpec().GetFollow().GetKeepLate() {
-			l.lossReporter.recordLateRecords(e.lateCount, time.Now())
-		}
 	}
 }
 

@@ -45,7 +45,7 @@ func TestOutage_PostStateStepReportsWhileWaiting(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute+3*time.Second)
 		defer cancel()
 		time.AfterFunc(time.Minute, func() { close(halt) })
-		k.lossReporter.recordLateRecords(1, time.Now())
+		k.lossReporter.recordLateRecords(1, false, time.Now())
 
 		err = beginLease(ctx, k, a, defaultCheckpointInterval).runPostStateSteps(steps, k.rowSteps, iterateBatches([]arrow.RecordBatch{row}), &sink.EpochResults{})
 		if !slices.EqualFunc([]*note.Kind{note.StreamWaits, note.StreamLate, note.StreamUnsaved}, told, (*note.Kind).Is) {

@@ -47,8 +47,12 @@ func (l *leasedDriver) applyRowsToState(rows []arrow.RecordBatch) error {
 // close is queued behind them, so that a slow executor can't make a record late.
 func (l *leasedDriver) closeExpiredWindows() error {
 	mark, isInputIdle := l.watermarks.Advance()
-	if mark <= l.WindowsClosedBefore || mark == watermark.MinTime {
+	if mark == watermark.MinTime {
 		return nil
+	}
+	mark, err := l.state.earliestWindowTime(l.ctx, mark)
+	if err != nil || mark <= l.WindowsClosedBefore {
+		return err
 	}
 	start, err := l.state.windowStartFor(l.ctx, int64(mark))
 	if err != nil {
@@ -151,6 +155,7 @@ func (l *leasedDriver) finalizeWindowsBefore(start int64, extent closeExtent) er
 		start = last + 1
 	}
 
+	l.recordIdleClose(watermark.UnixMicros(start))
 	l.WindowsClosedBefore = watermark.UnixMicros(start)
 	l.addToCloseHistory(windowClose{})
 	if !hasRows {

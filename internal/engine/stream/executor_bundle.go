@@ -53,6 +53,9 @@ type bundleResult struct {
 	hasPassedRecord bool          // at least one record has passed through the steps
 	stepTime        time.Duration // the time spent in the steps, not counting the start of processes
 
+	lateRecords       []*processor.BadRecord          // the dead letters for the late rows, if the stream keeps them
+	newestLateWindows map[string]watermark.UnixMicros // for each fragment, the last window that had a late row
+
 	succeededSteps queue.StepSet // the steps that had a successful call
 	failedRecord   *failedRecord // the record at which the run stopped, or which failed its last try; usually nil
 
@@ -82,6 +85,7 @@ type statelessSteps struct {
 
 	rowSteps, partialAggSteps []chain.PreparedStep
 	eventTimeSteps            []chain.PreparedStep // the query that reads event times, if any; see runRowSteps
+	sourceTimeSteps           []chain.PreparedStep // the query that finds late records in the source, if any
 	hasProcessedRecord        atomic.Bool          // at least one record has passed through the steps
 	failedRecordCount         atomic.Int64         // how many records have failed
 }
@@ -104,12 +108,18 @@ func (st *statelessSteps) open(makeStep func(*workpb.Step) (processor.Step, erro
 			return err
 		}
 	}
+	if step := st.plan.GetSourceTime(); step != nil {
+		st.sourceTimeSteps, err = chain.PrepareSteps([]*workpb.Step{step}, makeStep)
+		if err != nil {
+			return err
+		}
+	}
 	st.partialAggSteps, err = chain.PrepareSteps(st.plan.GetPartial(), makeStep)
 	return err
 }
 
 func (st *statelessSteps) close() error {
-	return chain.Close(slices.Concat(st.rowSteps, st.eventTimeSteps, st.partialAggSteps))
+	return chain.Close(slices.Concat(st.rowSteps, st.eventTimeSteps, st.sourceTimeSteps, st.partialAggSteps))
 }
 
 // runBundle runs the steps over a bundle. Counts and bad records are stored in the result instead of being reported

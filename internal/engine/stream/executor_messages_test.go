@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/connectors/kafka"
@@ -46,7 +47,7 @@ func withTopic(t *testing.T, test func(*testing.T, *pb.Kafka, *kgo.Client)) {
 // followLines plans a query over a topic of text.
 func followLines(t *testing.T, query string, from *kafka.StreamSource, to sink.Sink) func() processor.Step {
 	job := &workpb.JobContext{JobId: "job", Spec: &pb.JobSpec{Source: &pb.Source{Kafka: from.Spec, Format: pb.Format_FORMAT_LINES}}}
-	return planStream(t, job, query, &pb.Follow{}, from, stream.Deps{
+	return planStream(t, job, query, &pb.Follow{Idle: durationpb.New(5 * time.Second)}, from, stream.Deps{
 		OpenSource: func(context.Context) (sources.Source, error) { return from, nil },
 		OpenSink:   func() (sink.Sink, error) { return to, nil },
 	})

@@ -169,6 +169,14 @@ func (r *bundleResponse) codeFields(c *peer.Codec) {
 			c.RecordError(peer.ErrMalformed)
 		}
 	}
+
+	if peer.HasTrailingFields(c, len(r.newestLateWindows) > 0) {
+		peer.Map(c, &r.newestLateWindows, peer.Int)
+		peer.List(c, &r.lateRecords, func(c *peer.Codec, late **processor.BadRecord) {
+			codeBadRecord(c, late)
+			peer.Bool(c, &(*late).IsLate)
+		})
+	}
 }
 
 // wouldFailOnAnyWorker reports whether a failure would occur on any worker, because the steps or the records cause it.

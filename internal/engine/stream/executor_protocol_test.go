@@ -36,20 +36,24 @@ func sampleMessages(t testing.TB) (*bundleRequest, *bundleResponse) {
 	grown := []*workpb.Column{{Name: "n", Type: "BIGINT", OfSchema: true}}
 	made := sink.EpochResults{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
 	bad := []*processor.BadRecord{{File: "f", Offset: -1, Record: []byte("r"), Reason: "\xfe", Trace: "t"}}
-	got := bundleResult{made, map[string]watermark.UnixMicros{"\xff": watermark.MinTime}, bad, map[string]int64{"c": -1}, nil, true, 1, 1 << 63, &failedRecord{1, 2, 3, "down"}, 2, 3, 4, 5}
+	got := bundleResult{made, map[string]watermark.UnixMicros{"\xff": watermark.MinTime}, bad, map[string]int64{"c": -1}, nil, true, 1, []*processor.BadRecord{{Record: []byte("late"), IsLate: true}}, map[string]watermark.UnixMicros{"a": 7}, 1 << 63, &failedRecord{1, 2, 3, "down"}, 2, 3, 4, 5}
 	return &bundleRequest{queue.EntryID{Sequence: 7}, pieces, 5, watermark.MinTime, tables, grown, true, true, true, callFailurePolicy{true, true, true}}, &bundleResponse{true, 7, got, processor.Fatal("no")}
 }
 
 func TestWireMessages_RoundTripAllFields(t *testing.T) {
 	asked, replied := sampleMessages(t)
 	gotRequest, got := new(bundleRequest), new(bundleResponse)
+	onTime := *replied
+	onTime.lateRecords, onTime.newestLateWindows = nil, nil
+	requiredParts, _ := peer.Encode(onTime.codeFields) // the loop checks the error
 	for from, to := range map[wireMessage]wireMessage{asked: gotRequest, replied: got} {
 		parts, err := peer.Encode(from.codeFields)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for n := range len(parts) + 1 {
-			if err := peer.Decode(parts[:n], to.codeFields); (err == nil) != (n == len(parts)) {
+			isWhole := n == len(parts) || from == replied && n == len(requiredParts)
+			if err := peer.Decode(parts[:n], to.codeFields); (err == nil) != isWhole {
 				t.Fatalf("%d of %d parts: %v", n, len(parts), err)
 			}
 		}

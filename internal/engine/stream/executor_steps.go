@@ -4,15 +4,12 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"maps"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/array"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -22,7 +19,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
-	"github.com/millrace/millrace/internal/engine/stream/watermark"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -178,6 +174,10 @@ func (r *bundleRun) mergeSubRun(subRun *bundleRun) {
 	r.recordCount += subRun.recordCount
 	r.inputBytes += subRun.inputBytes
 	r.lateCount += subRun.lateCount
+	r.lateRecords = append(r.lateRecords, subRun.lateRecords...)
+	for fragment, start := range subRun.newestLateWindows {
+		r.recordLateWindow(fragment, start)
+	}
 	r.nullTimeCount += subRun.nullTimeCount
 	for fragment, maxTime := range subRun.maxEventTimes {
 		if known, ok := r.maxEventTimes[fragment]; !ok || maxTime > known {
@@ -267,7 +267,7 @@ func (r *bundleRun) runWindowed(chunks []sources.Chunk) error {
 	attempt := *r.attempt
 	// The last step adds the time column. If that is the only step, each record yields at most one row, so a
 	// single run may be enough.
-	if len(fragments) > 1 && len(r.plan.GetRows()) == 1 {
+	if len(fragments) > 1 && len(r.plan.GetRows()) == 1 && r.plan.GetProbe() == nil {
 		if succeeded, err := r.tryRunFragmentsTogether(fragments); succeeded || err != nil {
 			return err
 		}
@@ -282,7 +282,7 @@ func (r *bundleRun) runWindowed(chunks []sources.Chunk) error {
 			output.Release()
 			return err
 		}
-		if err := r.addOnTimeRows(&chunks[0], output.Records); err != nil {
+		if err := r.addOnTimeRows(chunks, output.Records); err != nil {
 			return err
 		}
 	}
@@ -315,7 +315,7 @@ func (r *bundleRun) tryRunFragmentsTogether(fragments [][]sources.Chunk) (succee
 	for i, chunks := range fragments {
 		var own []arrow.RecordBatch
 		own, output.Records = splitBatchesAtRow(output.Records, counts[i])
-		if err := r.addOnTimeRows(&chunks[0], own); err != nil {
+		if err := r.addOnTimeRows(chunks, own); err != nil {
 			return false, err
 		}
 	}
@@ -403,50 +403,6 @@ func (st *statelessSteps) runChain(
 	return chain.Run(ctx, &quiet, steps, in, to)
 }
 
-// addOnTimeRows moves the rows that belong to open windows into the result, and counts the other rows as late. It also
-// records the highest event time. A batch's last two columns must be the event time and the window's start.
-func (r *bundleRun) addOnTimeRows(chunk *sources.Chunk, batches []arrow.RecordBatch) (err error) {
-	var onTime []arrow.RecordBatch
-	for _, batch := range batches {
-		times := batch.Column(int(batch.NumCols()) - 2)
-		r.recordMaxEventTime(chunk.Fragment, times)
-		starts, _ := batch.Column(int(batch.NumCols()) - 1).(*array.Int64)
-
-		from := int64(0) // the first row after the last dropped one
-		for i := range batch.NumRows() {
-			if times.IsNull(int(i)) {
-				continue
-			}
-			start := watermark.UnixMicros(starts.Value(int(i)))
-			if start >= max(r.lateBefore, r.minWindowStart) {
-				continue
-			}
-			if start >= r.minWindowStart {
-				r.lateCount++
-				err = errors.Join(err, r.deadLetterLateRow(chunk, batch.NewSlice(i, i+1), start))
-			}
-			if hasHoppingWindows(r.plan) { // keep the late row, because its later hopping windows may still be open
-				continue
-			}
-			if i > from {
-				onTime = append(onTime, batch.NewSlice(from, i))
-			}
-			from = i + 1
-		}
-
-		if from == 0 {
-			onTime = append(onTime, batch)
-			continue
-		}
-		if from < batch.NumRows() || len(onTime) == 0 {
-			onTime = append(onTime, batch.NewSlice(from, batch.NumRows()))
-		}
-		batch.Release()
-	}
-	r.output.Records = append(r.output.Records, onTime...)
-	return err
-}
-
 // countNullTimeRows counts the rows whose event time is NULL. The window of such rows never closes, so their results
 // are never written. If the query's WHERE drops all of these rows, the count is 0. To find that out, countNullTimeRows
 // runs the partial aggregation steps.
@@ -488,21 +444,4 @@ func nullRowRanges(column arrow.Array) (ranges [][2]int64) {
 		}
 	}
 	return ranges
-}
-
-// deadLetterLateRow dead-letters a late row, if the job asks for that.
-func (r *bundleRun) deadLetterLateRow(chunk *sources.Chunk, row arrow.RecordBatch, start watermark.UnixMicros) error {
-	defer row.Release()
-	if !r.job.GetSpec().GetFollow().GetKeepLate() {
-		return nil
-	}
-	n := int(row.NumCols()) - 2 // without the event time and the window's start
-	record := array.NewRecordBatch(arrow.NewSchema(row.Schema().Fields()[:n], nil), row.Columns()[:n], 1)
-	defer record.Release()
-	text := format.FormatRowAsJSON(record, 0)
-	if r.plan.GetDistinct() != nil {
-		text = rowTextWithoutKeys(record)
-	}
-	reason := fmt.Sprintf("too late: its window began at %s, and has ended", time.UnixMicro(int64(start)).UTC().Format(time.DateTime))
-	return r.attempt.SkipBadRecord(format.NewBadRecord(chunk.DisplayName, chunk.From, text, reason))
 }

@@ -165,9 +165,11 @@ func (r *bundleRun) locateRecord(chunks []sources.Chunk, at processor.RecordPosi
 func (r *bundleRun) dropBadRecordsAfter(chunks []sources.Chunk, n int64) {
 	_, rest := splitChunksAt(chunks, n)
 	found := len(r.badRecords)
-	r.badRecords = slices.DeleteFunc(r.badRecords, func(bad *processor.BadRecord) bool {
+	isBeyond := func(bad *processor.BadRecord) bool {
 		return slices.ContainsFunc(rest, chunkContainsOffset(bad.File, bad.Offset))
-	})
+	}
+	r.badRecords = slices.DeleteFunc(r.badRecords, isBeyond)
+	r.lateRecords = slices.DeleteFunc(r.lateRecords, isBeyond)
 	r.recordCount = max(r.recordCount-int64(found-len(r.badRecords)), 0)
 	r.inputBytes = n
 }

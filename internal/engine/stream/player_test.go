@@ -115,8 +115,12 @@ type row struct {
 
 type flakyTableWriter struct {
 	*flakyTable
+	sink.RejectHandler
 	number int
 }
+
+// rejectedKey is the key of the rows that a flakyTable refuses.
+const rejectedKey = "rejected"
 
 var errBroken = errors.New("the connection broke")
 
@@ -152,8 +156,16 @@ func (w *flakyTableWriter) Commit(_ context.Context, r *sink.EpochResults, offse
 			if err := d.Decode(&next); err != nil {
 				return err
 			}
-			w.rows = append(w.rows, next)
+			if next.Key != rejectedKey {
+				w.rows = append(w.rows, next)
+			} else if err := w.Reject(fmt.Append(nil, next), "refused"); err != nil {
+				return err
+			}
 		}
+	}
+	offsets, err := r.FinalOffsets(offsets)
+	if err != nil {
+		return err
 	}
 	w.offsets = slices.Clone(offsets)
 	if w.random.Float64() < w.fails/2 {
@@ -223,7 +235,7 @@ func planStream(t testing.TB, job *workpb.JobContext, query string, follow *pb.F
 		follow = proto.CloneOf(follow)
 		follow.Late, follow.Idle, follow.KeepLate = nil, nil, false
 	}
-	job.Spec = &pb.JobSpec{Source: source, Follow: follow, StartAfter: job.GetSpec().GetStartAfter(), Tables: job.GetSpec().GetTables(), Bookmark: job.GetSpec().GetBookmark()}
+	job.Spec = &pb.JobSpec{Source: source, Follow: follow, StartAfter: job.GetSpec().GetStartAfter(), Tables: job.GetSpec().GetTables(), Bookmark: job.GetSpec().GetBookmark(), TimeZone: job.GetSpec().GetTimeZone()}
 	job.Spec.IfChanged = []pb.IfChanged{pb.IfChanged_IF_CHANGED_KEEP}
 	for stage := range strings.SplitSeq(query, ";") {
 		job.Spec.Stages = append(job.Spec.Stages, stageOf(stage))

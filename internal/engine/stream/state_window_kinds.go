@@ -2,6 +2,7 @@ package stream
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -67,4 +68,18 @@ func (s *queryState) previousWindowStart(ctx context.Context, start int64) (int6
 	}
 	overlap := start - oldest // 0 unless the windows hop
 	return s.windowStartFor(ctx, start+overlap-1)
+}
+
+// earliestWindowTime converts an event time to the time in which windows are defined. If that is a local time, the result
+// is the earliest that any record from then on can have, or MinTime if the query gives such records no time.
+func (s *queryState) earliestWindowTime(ctx context.Context, at watermark.UnixMicros) (watermark.UnixMicros, error) {
+	query := s.plan.GetWindow().GetEarliestLocalTime()
+	if query == "" {
+		return at, nil
+	}
+	local, found, err := s.queryInt64(ctx, query, fmt.Sprint(int64(at)))
+	if !found {
+		return watermark.MinTime, err
+	}
+	return watermark.UnixMicros(local), err
 }

@@ -48,6 +48,9 @@ func (d *driver) hasResultsInOpenWindow() bool {
 	return d.writesAtWindowClose() && d.state.rowCount > 0
 }
 
+// stalledWindowsWarningDelay is how long a fragment with old records is quiet before warnStalledWindows warns.
+const stalledWindowsWarningDelay = 5 * time.Second
+
 // warnStalledWindows logs a warning, once, if windows stay open because a quiet fragment has only old records. Old
 // records look like a replay of historical data, for which there is no default idle timeout. The user must be told,
 // because the records may be live data with timestamps in the wrong time zone.
@@ -60,7 +63,7 @@ func (l *leasedDriver) warnStalledWindows() {
 		return
 	}
 	idleSince := l.idleSinceByFragment()[fragment]
-	if idleSince.IsZero() || l.inputBuffer.LastSourceContact().Sub(idleSince) < l.watermarks.IdleTimeout {
+	if idleSince.IsZero() || l.inputBuffer.LastSourceContact().Sub(idleSince) < stalledWindowsWarningDelay {
 		return
 	}
 	l.warnedStalledWindows = true

@@ -75,6 +75,9 @@ func (t *lossThrottle) takeDueCount(now time.Time) (count int64) {
 type lossReporter struct {
 	lock sync.Mutex // needed because the steps of a chain run concurrently
 
+	keepsLateRecords     bool // late records become dead letters
+	lateRecordsAfterIdle lossThrottle
+
 	deadLetters, lateRecords, nullTimeRecords    lossThrottle
 	unknownFields, inputWarnings, changedColumns lossThrottle
 
@@ -136,13 +139,29 @@ func (r *lossReporter) recordDeadLetter(bad *processor.BadRecord, now time.Time)
 	return atOnce
 }
 
-// recordLateRecords counts late records.
-func (r *lossReporter) recordLateRecords(records int64, now time.Time) {
+// recordLateRecords counts late records, whose window may have closed because their input was idle. If it creates a
+// note immediately, it also returns that note.
+func (r *lossReporter) recordLateRecords(records int64, wasIdle bool, now time.Time) *pb.Note {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	if r.lateRecords.recordLoss(records, "", "", now) {
-		r.addTimedNote(note.StreamLate, now, "records", note.FormatCount(records, "record"))
+	throttle, kind := &r.lateRecords, note.StreamLate
+	if wasIdle {
+		throttle, kind = &r.lateRecordsAfterIdle, note.StreamLateAfterIdle
 	}
+	if !throttle.recordLoss(records, "", "", now) {
+		return nil
+	}
+	r.addLateNote(kind, note.FormatCount(records, "record"), now)
+	return r.pendingNotes[len(r.pendingNotes)-1]
+}
+
+// addLateNote adds a note about late records. The caller must hold the lock.
+func (r *lossReporter) addLateNote(kind *note.Kind, records string, now time.Time) {
+	fate := "will be dropped"
+	if r.keepsLateRecords {
+		fate = "will be kept in the dead letters"
+	}
+	r.addTimedNote(kind, now, "records", records, "fate", fate)
 }
 
 // recordNullTimes counts records that have no event time. The window of such records never closes.
@@ -224,7 +243,10 @@ func (r *lossReporter) takeNotes(now time.Time) (notes []*pb.Note) {
 		r.addTimedNote(note.StreamDeadLetterSum, now, "records", note.FormatCount(n, "more record"), "detail", r.deadLetters.latestDetail)
 	}
 	if n := r.lateRecords.takeDueCount(now); n > 0 {
-		r.addTimedNote(note.StreamLate, now, "records", note.FormatCount(n, "more record"))
+		r.addLateNote(note.StreamLate, note.FormatCount(n, "more record"), now)
+	}
+	if n := r.lateRecordsAfterIdle.takeDueCount(now); n > 0 {
+		r.addLateNote(note.StreamLateAfterIdle, note.FormatCount(n, "more record"), now)
 	}
 	if n := r.nullTimeRecords.takeDueCount(now); n > 0 {
 		r.addTimedNote(note.StreamTimeless, now, "records", note.FormatCount(n, "more record"))

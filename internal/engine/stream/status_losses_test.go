@@ -27,7 +27,7 @@ func TestLossReporter_ReportsFirstThenSummarizesEachMinute(t *testing.T) {
 		now := time.Unix(int64(second), 0)
 		if second < 100 || second == 250 {
 			s.recordDeadLetter(format.NewBadRecord("f", int64(second), nil, fmt.Sprint("bad value ", second)), now)
-			s.recordLateRecords(2, now)
+			s.recordLateRecords(2, false, now)
 			s.recordUnknownField(note.UnknownField.New("field", "u.a", "column", "u", "type", `STRUCT(id BIGINT, "a" DATE)`), now)
 		}
 		if second == 30 {

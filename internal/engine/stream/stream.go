@@ -23,7 +23,7 @@ import (
 const (
 	DefaultLatency         = 200 * time.Millisecond
 	DefaultAllowedLateness = time.Second
-	DefaultIdleTimeout     = 5 * time.Second
+	DefaultIdleTimeout     = time.Minute
 )
 
 // SQLEngineInstances is how many instances of the SQL engine a stream's steps share.
@@ -281,6 +281,12 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 		}
 		d.state.mayUseIndex = d.needsGroupLookups()
 		d.state.memoryBudget = memory
+	}
+	if d.plan.Since != nil && d.state != nil {
+		d.MinWindowStart, err = d.state.earliestWindowTime(ctx, d.MinWindowStart)
+		if err != nil {
+			return nil, err
+		}
 	}
 
 	if err = d.restoreCheckpoint(ctx, from); err != nil {

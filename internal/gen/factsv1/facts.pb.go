@@ -1764,8 +1764,10 @@ type RangeDone struct {
 	CallRetries uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
 	// As in Outcome. That much of the stream's appended input is deleted.
 	CheckpointedInputBytes int64 `protobuf:"varint,12,opt,name=checkpointed_input_bytes,json=checkpointedInputBytes" json:"checkpointed_input_bytes,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// As in Outcome.
+	LateDeadLetters int64 `protobuf:"varint,41,opt,name=late_dead_letters,json=lateDeadLetters" json:"late_dead_letters,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RangeDone) Reset() {
@@ -1892,6 +1894,13 @@ func (x *RangeDone) GetCallRetries() uint32 {
 func (x *RangeDone) GetCheckpointedInputBytes() int64 {
 	if x != nil {
 		return x.CheckpointedInputBytes
+	}
+	return 0
+}
+
+func (x *RangeDone) GetLateDeadLetters() int64 {
+	if x != nil {
+		return x.LateDeadLetters
 	}
 	return 0
 }
@@ -3810,7 +3819,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12\x0e\n" +
 	"\x02at\x18\x03 \x01(\x03R\x02at\"=\n" +
 	"\x11LeaseHighWaterSet\x12(\n" +
-	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\x97\x05\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xc3\x05\n" +
 	"\tRangeDone\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x10R\x02at\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3826,7 +3835,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\ais_last\x18\v \x01(\bR\x06isLast\x125\n" +
 	"\ajob_end\x18\xe6\x01 \x01(\v2\x1b.millrace.facts.v1.JobEndedR\x06jobEnd\x12!\n" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x128\n" +
-	"\x18checkpointed_input_bytes\x18\f \x01(\x03R\x16checkpointedInputBytes\"\xb1\x03\n" +
+	"\x18checkpointed_input_bytes\x18\f \x01(\x03R\x16checkpointedInputBytes\x12*\n" +
+	"\x11late_dead_letters\x18) \x01(\x03R\x0flateDeadLetters\"\xb1\x03\n" +
 	"\vRangeFailed\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +

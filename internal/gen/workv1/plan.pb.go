@@ -4441,6 +4441,11 @@ type StreamStep struct {
 	Folders []*Column `protobuf:"bytes,60,rep,name=folders,proto3" json:"folders,omitempty"`
 	// If set, the watermark also follows records that a step of `rows` drops.
 	Probe *TimeProbe `protobuf:"bytes,420,opt,name=probe,proto3" json:"probe,omitempty"`
+	// Late records become dead letters, even without Follow.keep_late.
+	KeepsLate bool `protobuf:"varint,421,opt,name=keeps_late,json=keepsLate,proto3" json:"keeps_late,omitempty"`
+	// A query over the source that returns each record's time, as the rows have it. It runs only to find
+	// the records from which late rows came. Absent if `rows` has one step, or the time has no such origin.
+	SourceTime *Step `protobuf:"bytes,422,opt,name=source_time,json=sourceTime,proto3" json:"source_time,omitempty"`
 	// A function with `state_by`, and the steps after it. The driver runs them over the output of `rows`.
 	Stateful      []*Step `protobuf:"bytes,770,rep,name=stateful,proto3" json:"stateful,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -4568,6 +4573,20 @@ func (x *StreamStep) GetProbe() *TimeProbe {
 	return nil
 }
 
+func (x *StreamStep) GetKeepsLate() bool {
+	if x != nil {
+		return x.KeepsLate
+	}
+	return false
+}
+
+func (x *StreamStep) GetSourceTime() *Step {
+	if x != nil {
+		return x.SourceTime
+	}
+	return nil
+}
+
 func (x *StreamStep) GetStateful() []*Step {
 	if x != nil {
 		return x.Stateful
@@ -4687,9 +4706,12 @@ type Window struct {
 	// The time that the clocks in `of` show, as in SqlStep.
 	NowUnixMicros int64 `protobuf:"varint,3,opt,name=now_unix_micros,json=nowUnixMicros,proto3" json:"now_unix_micros,omitempty"`
 	// How records fall into windows.
-	Kind          WindowKind `protobuf:"varint,4,opt,name=kind,proto3,enum=millrace.work.v1.WindowKind" json:"kind,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Kind WindowKind `protobuf:"varint,4,opt,name=kind,proto3,enum=millrace.work.v1.WindowKind" json:"kind,omitempty"`
+	// Set if the windows are in local time, which goes back when the clocks do. Event times are then
+	// instants. This query takes one as its parameter, and returns the earliest local time from then on.
+	EarliestLocalTime string `protobuf:"bytes,5,opt,name=earliest_local_time,json=earliestLocalTime,proto3" json:"earliest_local_time,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Window) Reset() {
@@ -4748,6 +4770,13 @@ func (x *Window) GetKind() WindowKind {
 		return x.Kind
 	}
 	return WindowKind_WINDOW_KIND_UNSPECIFIED
+}
+
+func (x *Window) GetEarliestLocalTime() string {
+	if x != nil {
+		return x.EarliestLocalTime
+	}
+	return ""
 }
 
 // CommitStep is one phase of the commit of output files. Each phase can safely run again after an
@@ -7122,7 +7151,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05round\x18\x05 \x01(\rR\x05round\x12\x1d\n" +
 	"\n" +
 	"max_rounds\x18\x06 \x01(\rR\tmaxRounds\x12\x14\n" +
-	"\x05until\x18\a \x01(\bR\x05until\"\xcb\x05\n" +
+	"\x05until\x18\a \x01(\bR\x05until\"\xa5\x06\n" +
 	"\n" +
 	"StreamStep\x12*\n" +
 	"\x04rows\x18\x01 \x03(\v2\x16.millrace.work.v1.StepR\x04rows\x120\n" +
@@ -7138,7 +7167,11 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	" \x01(\x03H\x00R\x05since\x88\x01\x01\x126\n" +
 	"\bdistinct\x18\f \x01(\v2\x1a.millrace.work.v1.DistinctR\bdistinct\x122\n" +
 	"\afolders\x18< \x03(\v2\x18.millrace.work.v1.ColumnR\afolders\x122\n" +
-	"\x05probe\x18\xa4\x03 \x01(\v2\x1b.millrace.work.v1.TimeProbeR\x05probe\x123\n" +
+	"\x05probe\x18\xa4\x03 \x01(\v2\x1b.millrace.work.v1.TimeProbeR\x05probe\x12\x1e\n" +
+	"\n" +
+	"keeps_late\x18\xa5\x03 \x01(\bR\tkeepsLate\x128\n" +
+	"\vsource_time\x18\xa6\x03 \x01(\v2\x16.millrace.work.v1.StepR\n" +
+	"sourceTime\x123\n" +
 	"\bstateful\x18\x82\x06 \x03(\v2\x16.millrace.work.v1.StepR\bstateful\x1a8\n" +
 	"\n" +
 	"StartEntry\x12\x10\n" +
@@ -7149,12 +7182,13 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05after\x18\x01 \x01(\rR\x05after\x12*\n" +
 	"\x04step\x18\x02 \x01(\v2\x16.millrace.work.v1.StepR\x04step\"6\n" +
 	"\bDistinct\x12*\n" +
-	"\x04rows\x18\x01 \x03(\v2\x16.millrace.work.v1.StepR\x04rows\"\x88\x01\n" +
+	"\x04rows\x18\x01 \x03(\v2\x16.millrace.work.v1.StepR\x04rows\"\xb8\x01\n" +
 	"\x06Window\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\tR\x05start\x12\x0e\n" +
 	"\x02of\x18\x02 \x01(\tR\x02of\x12&\n" +
 	"\x0fnow_unix_micros\x18\x03 \x01(\x03R\rnowUnixMicros\x120\n" +
-	"\x04kind\x18\x04 \x01(\x0e2\x1c.millrace.work.v1.WindowKindR\x04kind\"A\n" +
+	"\x04kind\x18\x04 \x01(\x0e2\x1c.millrace.work.v1.WindowKindR\x04kind\x12.\n" +
+	"\x13earliest_local_time\x18\x05 \x01(\tR\x11earliestLocalTime\"A\n" +
 	"\n" +
 	"CommitStep\x123\n" +
 	"\x05phase\x18\x01 \x01(\x0e2\x1d.millrace.work.v1.CommitPhaseR\x05phase\"\xb5\x01\n" +
@@ -7603,54 +7637,55 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	48,  // 86: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
 	17,  // 87: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
 	47,  // 88: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
-	38,  // 89: millrace.work.v1.StreamStep.stateful:type_name -> millrace.work.v1.Step
-	38,  // 90: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
-	38,  // 91: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	6,   // 92: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	7,   // 93: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	26,  // 94: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
-	51,  // 95: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	56,  // 96: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	55,  // 97: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	55,  // 98: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	76,  // 99: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	56,  // 100: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	77,  // 101: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	54,  // 102: millrace.work.v1.BookmarkDraft.replaced_runs:type_name -> millrace.work.v1.BookmarkRun
-	57,  // 103: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	17,  // 104: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	17,  // 105: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	61,  // 106: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	59,  // 107: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	60,  // 108: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	60,  // 109: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	17,  // 110: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	83,  // 111: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	10,  // 112: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	17,  // 113: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	8,   // 114: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	84,  // 115: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	9,   // 116: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	64,  // 117: millrace.work.v1.FunctionStep.json_rows:type_name -> millrace.work.v1.JsonRows
-	85,  // 118: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	17,  // 119: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	67,  // 120: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	78,  // 121: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	78,  // 122: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	17,  // 123: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	17,  // 124: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	78,  // 125: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	86,  // 126: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	71,  // 127: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	17,  // 128: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	17,  // 129: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	18,  // 130: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
-	57,  // 131: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	132, // [132:132] is the sub-list for method output_type
-	132, // [132:132] is the sub-list for method input_type
-	132, // [132:132] is the sub-list for extension type_name
-	132, // [132:132] is the sub-list for extension extendee
-	0,   // [0:132] is the sub-list for field type_name
+	38,  // 89: millrace.work.v1.StreamStep.source_time:type_name -> millrace.work.v1.Step
+	38,  // 90: millrace.work.v1.StreamStep.stateful:type_name -> millrace.work.v1.Step
+	38,  // 91: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
+	38,  // 92: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	6,   // 93: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	7,   // 94: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	26,  // 95: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
+	51,  // 96: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	56,  // 97: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	55,  // 98: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	55,  // 99: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	76,  // 100: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	56,  // 101: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	77,  // 102: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	54,  // 103: millrace.work.v1.BookmarkDraft.replaced_runs:type_name -> millrace.work.v1.BookmarkRun
+	57,  // 104: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	17,  // 105: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	17,  // 106: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	61,  // 107: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	59,  // 108: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	60,  // 109: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	60,  // 110: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	17,  // 111: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	83,  // 112: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	10,  // 113: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	17,  // 114: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	8,   // 115: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	84,  // 116: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	9,   // 117: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	64,  // 118: millrace.work.v1.FunctionStep.json_rows:type_name -> millrace.work.v1.JsonRows
+	85,  // 119: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	17,  // 120: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	67,  // 121: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	78,  // 122: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	78,  // 123: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	17,  // 124: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	17,  // 125: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	78,  // 126: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	86,  // 127: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	71,  // 128: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	17,  // 129: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	17,  // 130: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	18,  // 131: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	57,  // 132: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	133, // [133:133] is the sub-list for method output_type
+	133, // [133:133] is the sub-list for method input_type
+	133, // [133:133] is the sub-list for extension type_name
+	133, // [133:133] is the sub-list for extension extendee
+	0,   // [0:133] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }

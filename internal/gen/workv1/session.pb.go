@@ -1378,6 +1378,8 @@ type Outcome struct {
 	UnreachablePartner *ShuffleServer `protobuf:"bytes,331,opt,name=unreachable_partner,json=unreachablePartner,proto3" json:"unreachable_partner,omitempty"`
 	// For a stream whose input is appended: how many bytes of the input the checkpoint in `output` covers.
 	CheckpointedInputBytes int64 `protobuf:"varint,27,opt,name=checkpointed_input_bytes,json=checkpointedInputBytes,proto3" json:"checkpointed_input_bytes,omitempty"`
+	// How many of a stream's dead letters are late records, which don't count against dead_letter_budget.
+	LateDeadLetters int64 `protobuf:"varint,41,opt,name=late_dead_letters,json=lateDeadLetters,proto3" json:"late_dead_letters,omitempty"`
 	// With the class INELIGIBLE: a driver that the job needs and the worker lacks, named as in StagePlan.requires. The
 	// stage then waits for a worker that has it.
 	MissingProcessor string `protobuf:"bytes,28,opt,name=missing_processor,json=missingProcessor,proto3" json:"missing_processor,omitempty"`
@@ -1614,6 +1616,13 @@ func (x *Outcome) GetUnreachablePartner() *ShuffleServer {
 func (x *Outcome) GetCheckpointedInputBytes() int64 {
 	if x != nil {
 		return x.CheckpointedInputBytes
+	}
+	return 0
+}
+
+func (x *Outcome) GetLateDeadLetters() int64 {
+	if x != nil {
+		return x.LateDeadLetters
 	}
 	return 0
 }
@@ -2861,6 +2870,8 @@ type Lease struct {
 	Slots uint32 `protobuf:"varint,10,opt,name=slots,proto3" json:"slots,omitempty"`
 	// The number of records that the job may still dead-letter.
 	DeadLetterBudget uint64 `protobuf:"varint,11,opt,name=dead_letter_budget,json=deadLetterBudget,proto3" json:"dead_letter_budget,omitempty"`
+	// The stream has no room for more dead letters, so its driver must take no input during this lease.
+	DeadLettersFull bool `protobuf:"varint,41,opt,name=dead_letters_full,json=deadLettersFull,proto3" json:"dead_letters_full,omitempty"`
 	// The items of failed invocations don't count against dead_letter_budget.
 	ExemptsFailedInvocations bool `protobuf:"varint,230,opt,name=exempts_failed_invocations,json=exemptsFailedInvocations,proto3" json:"exempts_failed_invocations,omitempty"`
 	// For the kinds BISECT and DEAD_LETTER: the failure of the last attempt that failed on the batch's
@@ -3023,6 +3034,13 @@ func (x *Lease) GetDeadLetterBudget() uint64 {
 		return x.DeadLetterBudget
 	}
 	return 0
+}
+
+func (x *Lease) GetDeadLettersFull() bool {
+	if x != nil {
+		return x.DeadLettersFull
+	}
+	return false
 }
 
 func (x *Lease) GetExemptsFailedInvocations() bool {
@@ -3624,7 +3642,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04time\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12*\n" +
 	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\x12%\n" +
 	"\x0eshuffle_server\x18\x03 \x01(\tR\rshuffleServer\x12I\n" +
-	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\xd3\v\n" +
+	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\xff\v\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3659,7 +3677,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x12?\n" +
 	"\x1bunreachable_shuffle_servers\x18\xca\x02 \x03(\tR\x19unreachableShuffleServers\x12Q\n" +
 	"\x13unreachable_partner\x18\xcb\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\x12unreachablePartner\x128\n" +
-	"\x18checkpointed_input_bytes\x18\x1b \x01(\x03R\x16checkpointedInputBytes\x12+\n" +
+	"\x18checkpointed_input_bytes\x18\x1b \x01(\x03R\x16checkpointedInputBytes\x12*\n" +
+	"\x11late_dead_letters\x18) \x01(\x03R\x0flateDeadLetters\x12+\n" +
 	"\x11missing_processor\x18\x1c \x01(\tR\x10missingProcessor\"\xf4\x01\n" +
 	"\tEarlyStop\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\x03R\bposition\x12.\n" +
@@ -3771,7 +3790,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x0eOverflowObject\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xe2\v\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\x8e\f\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3784,7 +3803,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\atimeout\x18\t \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x14\n" +
 	"\x05slots\x18\n" +
 	" \x01(\rR\x05slots\x12,\n" +
-	"\x12dead_letter_budget\x18\v \x01(\x04R\x10deadLetterBudget\x12=\n" +
+	"\x12dead_letter_budget\x18\v \x01(\x04R\x10deadLetterBudget\x12*\n" +
+	"\x11dead_letters_full\x18) \x01(\bR\x0fdeadLettersFull\x12=\n" +
 	"\x1aexempts_failed_invocations\x18\xe6\x01 \x01(\bR\x18exemptsFailedInvocations\x12.\n" +
 	"\afailure\x18\f \x01(\v2\x14.millrace.v1.FailureR\afailure\x12#\n" +
 	"\rfailure_count\x18\r \x01(\rR\ffailureCount\x12%\n" +

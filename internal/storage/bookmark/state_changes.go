@@ -20,7 +20,8 @@ import (
 // A stream whose function keeps state per key stores the changes to that state in its bookmark's folder, in objects
 // that are numbered by epoch (the interval between two checkpoints). The offsets that the stream commits to its output
 // refer to these objects, but the bookmark's commits don't. The bookmark's garbage collection therefore ignores them,
-// and the stream deletes them itself. A stream without a bookmark stores the same objects in its job's folder.
+// and the stream deletes them itself. A stream without a bookmark stores the same objects in its job's folder. The
+// dead letters that no checkpoint includes yet are stored in the same way.
 
 const (
 	stateChangesPrefix = "changes-"

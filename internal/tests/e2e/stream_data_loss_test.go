@@ -105,17 +105,17 @@ func TestStream_ReportsDroppedDataWhenQuiet(t *testing.T) {
 	s.runShell(`echo '{"ts":"2026-01-01 00:00:01","n":1}
 {"ts":"2026-01-01 01:00:01","n":9.99}
 {"ts":"2026-01-01 01:00:02","n":1,"u":{"a":1,"b":2}}' >> in.json`)
-	s.waitForLog(p, "dropped 1 record that came too late")
+	s.waitForLog(p, "1 record came too late and will be kept")
 	s.waitForLog(p, "sent a record to the dead letters", "--types 'n DOUBLE'")
 	s.waitForLog(p, "the field u.b")
-	s.waitForLines("dead.json", 1)
+	s.waitForLines("dead.json", 2)
 	s.stop(p, syscall.SIGKILL)
 
 	s.runShell("echo oops >> in.json")
 	p = s.spawn(millraceBinary, args...)
 	s.eventually("the new letter is written", func() bool { return strings.Contains(s.read("dead.json"), "oops") })
 	s.stop(p, syscall.SIGINT)
-	s.waitForLines("dead.json", 2)
+	s.waitForLines("dead.json", 3)
 }
 
 func TestStream_TotalsResumeWithWiderTypes(t *testing.T) {

@@ -33,7 +33,8 @@ func CollectRejects(to sink.RecordRejecter) *[]string {
 }
 
 // CheckLargeOffsets checks that a sink returns its last committed offsets correctly when they are large. It commits
-// four sets of offsets, whose base parts have 1.2 MB, the same 1.2 MB, 300 kB and no bytes.
+// four sets of offsets, whose base parts have 1.2 MB, the same 1.2 MB, 300 kB and no bytes. A sink that can reject
+// results receives some of them only as revised offsets.
 func CheckLargeOffsets(t *testing.T, open func() sink.Sink) {
 	writer := open()
 	defer writer.Close()
@@ -41,7 +42,12 @@ func CheckLargeOffsets(t *testing.T, open func() sink.Sink) {
 	must.OK(t, err)
 	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
 		want := sink.JoinOffsets(fmt.Append(nil, i), bytes.Repeat([]byte("1234567890"), size/10))
-		must.OK(t, writer.Commit(t.Context(), TextResults("a"), want))
+		results, given := TextResults("a"), want
+		if _, mayReject := writer.(sink.RecordRejecter); mayReject && i%2 == 0 {
+			given = []byte("-1")
+			results.ReviseOffsets = func() ([]byte, error) { return want, nil }
+		}
+		must.OK(t, writer.Commit(t.Context(), results, given))
 		reader := open()
 		got, err := reader.LastOffsets(t.Context())
 		must.OK(t, reader.Close())

@@ -161,13 +161,18 @@ func (f *Flags) addStreamFlags() {
 	}
 	f.addFieldFlag("latency", "follow.latency", "make the job a stream, with this target time from a record's arrival to its result (default 200ms, or twice --delay)")
 	f.addFieldFlag("late", "follow.late", "how late a record can be and still count in its window (default 1s)")
-	f.addFieldFlag("idle", "follow.idle", "how long windows wait for an idle file or partition (default 5s, or the age of the records if they are over a minute old)")
+	f.addFieldFlag("idle", "follow.idle", "how long windows wait for an idle file or partition (default 1m, or the age of the records if that is longer)")
 	addFlag(f, "since", "source.since", "time", "skip input before this time: 2026-01-31, an age such as 7d, or now", parseMessageValue[*pb.Since])
 	// The flag --until sets no field here. The method resolveStreamMode applies it later.
 	addFlag(f, "until", "", "now", "read to the current end of the input, as an ordinary job instead of a stream", parseUntil).apply = func(*pb.JobSpec, any) {}
 	f.addFieldFlag("results", "follow.results", "when to emit groups (default final for time windows, otherwise changes)")
 	f.addFieldFlag("on-gap", "source.on_gap", "the action to take if unread messages were deleted (default fail)")
-	f.addFieldFlag("keep-late", "follow.keep_late", "send late records to the dead letters instead of dropping them")
+	keepLate := f.addFieldFlag("keep-late", "follow.keep_late", "send late records to the dead letters; --keep-late=false drops them (default true)")
+	keepLate.extraFieldPaths = []string{"follow.drop_late"}
+	keepLate.apply = func(s *pb.JobSpec, on any) {
+		setField(s.ProtoReflect(), "follow.keep_late", on)
+		s.Follow.DropLate = !on.(bool)
+	}
 }
 
 func (f *Flags) addSinkFlags() {

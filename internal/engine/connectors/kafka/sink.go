@@ -230,6 +230,10 @@ func (s *Sink) Commit(ctx context.Context, r *sink.EpochResults, offsets []byte)
 	if err != nil {
 		return err
 	}
+	offsets, err = r.FinalOffsets(offsets)
+	if err != nil {
+		return err
+	}
 
 	head, base := sink.SplitOffsets(offsets)
 	messages = append(messages, s.encodeOffsetMessages(head, base)...)

@@ -115,6 +115,41 @@ func (t *TableSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []
 	defer tx.Rollback(context.WithoutCancel(ctx)) //nolint:errcheck // the transaction or the connection has ended
 
 	// Store the offsets first. That checks the fencing token, and locks the job's row until the transaction ends.
+	if err := t.storeOffsets(ctx, tx, offsets); err != nil {
+		return err
+	}
+
+	t.tempTableMayHaveRows = false
+	if err := t.writeEpochBatches(ctx, r.Records, r.OnNote); err != nil {
+		return t.explainWriteError(err)
+	}
+	final, err := r.FinalOffsets(offsets)
+	if err != nil {
+		return err
+	}
+	if !bytes.Equal(final, offsets) {
+		if err := t.storeOffsets(ctx, tx, final); err != nil {
+			return err
+		}
+	}
+	recordsIdentity := t.bookmarkDraft != nil && !t.markerHasTableIdentity && r.RecordCount() > 0
+	if recordsIdentity {
+		if err := t.saveTableIdentityInMarker(ctx, t.bookmarkDraft.GetMarker()); err != nil {
+			return t.explainWriteError(err)
+		}
+	}
+
+	if err := tx.Commit(ctx); err != nil {
+		return explainSinkError("write to PostgreSQL", err)
+	}
+	_, t.committedOffsetsBase = sink.SplitOffsets(final)
+	t.hasWrittenSuccessfully = true
+	t.markerHasTableIdentity = t.markerHasTableIdentity || recordsIdentity
+	return nil
+}
+
+// storeOffsets writes the offsets in a transaction. It fails if a later writer has fenced this one.
+func (t *TableSink) storeOffsets(ctx context.Context, tx pgx.Tx, offsets []byte) error {
 	head, base := sink.SplitOffsets(offsets)
 	owned, err := tx.Exec(ctx, `UPDATE millrace_progress SET committed_offsets = $3, at = now() WHERE job = $1 AND owner = $2`,
 		t.writerID, t.fencingToken, string(head))
@@ -130,23 +165,5 @@ func (t *TableSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []
 			return explainSinkError("write to PostgreSQL", err)
 		}
 	}
-
-	t.tempTableMayHaveRows = false
-	if err := t.writeEpochBatches(ctx, r.Records, r.OnNote); err != nil {
-		return t.explainWriteError(err)
-	}
-	recordsIdentity := t.bookmarkDraft != nil && !t.markerHasTableIdentity && r.RecordCount() > 0
-	if recordsIdentity {
-		if err := t.saveTableIdentityInMarker(ctx, t.bookmarkDraft.GetMarker()); err != nil {
-			return t.explainWriteError(err)
-		}
-	}
-
-	if err := tx.Commit(ctx); err != nil {
-		return explainSinkError("write to PostgreSQL", err)
-	}
-	t.committedOffsetsBase = base
-	t.hasWrittenSuccessfully = true
-	t.markerHasTableIdentity = t.markerHasTableIdentity || recordsIdentity
 	return nil
 }

@@ -134,11 +134,16 @@ func collectRejects(sink sink.RecordRejecter) *[]string {
 }
 
 // Large committed offsets have a base in addition to their head. They must be read back correctly as the base appears,
-// stays the same, shrinks and disappears.
+// stays the same, shrinks and disappears, even if they are revised during the commit.
 func testStoresLargeOffsets(t *testing.T, to *TableSink) {
 	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
 		want := sink.JoinOffsets(fmt.Append(nil, i), []byte(strings.Repeat("1", size)))
-		must.OK(t, to.Commit(t.Context(), textResults("a"), want))
+		results, given := textResults("a"), want
+		if i%2 == 0 {
+			given = []byte("-1")
+			results.ReviseOffsets = func() ([]byte, error) { return want, nil }
+		}
+		must.OK(t, to.Commit(t.Context(), results, given))
 		reader := newTestSink(to.spec, to.writerID)
 		got, err := reader.LastOffsets(t.Context())
 		must.OK(t, reader.Close())

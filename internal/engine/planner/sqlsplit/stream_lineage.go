@@ -251,6 +251,11 @@ type EventTimeOrigin struct {
 	// MustComputeWatermark means that the watermark must be computed at this point, because later stages may drop
 	// records or their exact times.
 	MustComputeWatermark bool
+	// IsTimeLost means that the window's stage sees only the start of each record's window, and not its exact time.
+	IsTimeLost bool
+	// InstantExpr is set if TimeExpr is a local time. It is like TimeExpr, but gives the instant, which the watermark
+	// follows. EarliestLocalTimeQuery takes such an instant as its parameter; see stream_local_time.go.
+	InstantExpr, EarliestLocalTimeQuery string
 }
 
 // findEventTimeOrigin traces the expression of a TimeWindow.EventTimeExpr back through the earlier stages, as far as
@@ -269,6 +274,7 @@ func (sp *splitter) findEventTimeOrigin(ctx context.Context, time string) EventT
 			break
 		}
 		first = EventTimeOrigin{StageIndex: len(sp.input.UpstreamStages), TimeExpr: texts[0], MustComputeWatermark: drops}
+		first.InstantExpr, first.EarliestLocalTimeQuery = sp.findInstant(ctx, e)
 
 		before, query := sp.previousStage(ctx)
 		if before == nil {

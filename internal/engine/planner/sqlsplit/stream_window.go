@@ -199,6 +199,7 @@ func (sp *splitter) windowIdentifiedBy(ctx context.Context, e node) (*TimeWindow
 		w.EventTimeExpr = w.RecordWindowStartExpr
 		w.IsTimeComputed = false
 		w.TimeOrigin.MustComputeWatermark = true
+		w.TimeOrigin.IsTimeLost = true
 	}
 	return w, start
 }

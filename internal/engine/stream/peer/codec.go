@@ -81,6 +81,15 @@ func PresenceFlag(c *Codec, condition bool) bool {
 	return n == 1 && c.err == nil
 }
 
+// HasTrailingFields reports whether optional fields follow at the end of a message. Unlike PresenceFlag, it adds nothing to a
+// message without them, which an older peer can therefore read. When writing, it returns the argument condition.
+func HasTrailingFields(c *Codec, condition bool) bool {
+	if c.IsDecoding {
+		return len(c.fields) > 0 && c.err == nil
+	}
+	return condition
+}
+
 // Bool reads or writes a boolean field.
 func Bool(c *Codec, v *bool) {
 	if set := PresenceFlag(c, *v); c.IsDecoding {

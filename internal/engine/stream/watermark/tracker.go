@@ -47,6 +47,9 @@ type Tracker struct {
 	ExtendIdleForOldData bool `json:"-"`
 	// RotatedFiles holds the files that a log rotation has replaced. Their idle timeout is never extended.
 	RotatedFiles map[string]bool `json:"-"`
+	// IsForLocalWindows means that the windows are in local time, whereas the tracker's times are instants. Times that
+	// were saved without this mark are local too, and can't be compared with instants.
+	IsForLocalWindows bool `json:"Instants,omitempty"`
 	// MaxEventTimes holds the highest record time of each file, partition or pipe that is not idle. An entry is MinTime
 	// until the first record arrives.
 	MaxEventTimes map[string]UnixMicros `json:"Highs"`
@@ -134,6 +137,9 @@ func (t *Tracker) UpdateIdleFragments(idleSince map[string]time.Time, contactedA
 		t.hasIdleFragment = true
 	}
 }
+
+// HasIdleFragment reports whether the last UpdateIdleFragments found an idle fragment.
+func (t *Tracker) HasIdleFragment() bool { return t.hasIdleFragment }
 
 // Advance returns the watermark, which follows the slowest fragment. An idle fragment counts as having reached
 // the time when the source was last reachable.

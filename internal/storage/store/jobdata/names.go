@@ -23,7 +23,7 @@ import (
 //	jobs/JOB/upload/INDEX       a file that the client has uploaded
 //	jobs/JOB/log/TIME-UNIQUE    the standard error of a program
 //	jobs/JOB/files/FENCE        the input files of a large plan (see package filelist)
-//	jobs/JOB/state/NAME         changes of the states of a stream's function, if the stream has no bookmark
+//	jobs/JOB/state/NAME         changes of a function's states, and recent dead letters, of a stream without a bookmark
 //
 // A fence identifies a lease by the log's ID, the leader's term and the lease's number. Two attempts at the same batch
 // therefore never write the same object.

@@ -76,6 +76,10 @@ func (w *tableWriter) Commit(_ context.Context, results *sink.EpochResults, offs
 	if err != nil {
 		return err
 	}
+	offsets, err = results.FinalOffsets(offsets)
+	if err != nil {
+		return err
+	}
 	return w.table.update(func(c *tableContent) error {
 		if c.Owners[w.senderID] != w.writerID {
 			return errors.New("a later writer has taken over")

@@ -216,18 +216,20 @@ class JobSpec(_message.Message):
     def __init__(self, name: _Optional[str] = ..., source: _Optional[_Union[Source, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., sink: _Optional[_Union[Sink, _Mapping]] = ..., batch: _Optional[_Union[Batching, _Mapping]] = ..., start_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retries: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., worker_labels: _Optional[_Mapping[str, str]] = ..., priority: _Optional[int] = ..., weight: _Optional[float] = ..., time_zone: _Optional[str] = ..., follow: _Optional[_Union[Follow, _Mapping]] = ..., tables: _Optional[_Mapping[str, str]] = ..., params: _Optional[_Mapping[str, str]] = ..., speculate: bool = ..., table_options: _Optional[_Mapping[str, Source]] = ..., incremental: bool = ..., bookmark: _Optional[str] = ..., if_changed: _Optional[_Iterable[_Union[IfChanged, str]]] = ..., start_over: bool = ..., keep_warm: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class Follow(_message.Message):
-    __slots__ = ("latency", "late", "idle", "results", "keep_late")
+    __slots__ = ("latency", "late", "idle", "results", "keep_late", "drop_late")
     LATENCY_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
     IDLE_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     KEEP_LATE_FIELD_NUMBER: _ClassVar[int]
+    DROP_LATE_FIELD_NUMBER: _ClassVar[int]
     latency: _duration_pb2.Duration
     late: _duration_pb2.Duration
     idle: _duration_pb2.Duration
     results: Results
     keep_late: bool
-    def __init__(self, latency: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., late: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., results: _Optional[_Union[Results, str]] = ..., keep_late: bool = ...) -> None: ...
+    drop_late: bool
+    def __init__(self, latency: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., late: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., results: _Optional[_Union[Results, str]] = ..., keep_late: bool = ..., drop_late: bool = ...) -> None: ...
 
 class Since(_message.Message):
     __slots__ = ("time", "age")

@@ -73,7 +73,7 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 		) error {
 			return (&tableLoadingStep{agent: a, job: job, plannedStep: step}).writeTableSnapshot(ctx, attempt, t, to)
 		},
-		ReplanForColumns: func(ctx context.Context, columns []*workpb.Column) (*workpb.StreamStep, error) {
+		ReplanForColumns: func(ctx context.Context, columns []*workpb.Column) (*workpb.Plan, []string, error) {
 			files := a.runner.Uploads.OpenJobFiles(ctx, job)
 			defer files.Close()
 			return planner.ReplanForNewColumns(ctx, job, columns, a.plannerDeps(files))

@@ -354,10 +354,6 @@ var (
 	StreamSharedCSV = defineKind("stream_shared_csv", Warning,
 		"the appends of all producers are read as one CSV file, so only the very first line can be a header, and no quoted field may "+
 			"continue in a later append. JSON lines have no such limits")
-	UnknownField = defineKind("unknown_field", Notice,
-		"the stream has no column for the field $field, and leaves it out; $1 reads it$advice", setField("source.types", "$column $type"))
-	UnknownFieldsSum = defineKind("unknown_fields_sum", Notice,
-		"$time UTC: the stream still leaves out unknown fields, such as $field; $1 reads them", setField("source.types", "$types"))
 	OtherWindows = defineKind("other_windows", Notice,
 		"the updated query defines different windows, and the output keeps its rows, so old and new windows may "+
 			"overlap and count records twice: to keep them apart, give the new query another $1", useOtherOutput)
@@ -383,10 +379,8 @@ var (
 		"the messages begin with the ID of a schema: to get their fields, add ?registry=URL to the topic's URL, and leave out the format")
 	EarlierSchema = defineKind("earlier_schema", Notice,
 		"the messages with the schema $id have NULL for these fields of the latest schema, so use coalesce if you need them: $fields")
-	SchemaChanged    = defineKind("schema_changed", Notice, "the topic's schema has changed, so from here on the input has $columns")
-	TableLacksColumn = defineKind("table_lacks_column", Notice,
-		"the table $table lacks a field of the topic's schema, so that field is not written until you run: $statement")
-	NullKey = defineKind("null_key", Notice,
+	SchemaChanged = defineKind("schema_changed", Notice, "the records have changed, so from here on the input has $columns")
+	NullKey       = defineKind("null_key", Notice,
 		"a row's whole key is NULL, and all such rows share one row of the table $name. If they represent deletes, as in "+
 			"Debezium's messages, the deleted rows remain in the table: take the key from kafka_key, select op = 'd' AS gone, and "+
 			"add &delete=gone to the URL (see \"Apply a database's changes\" in the Kafka guide)")

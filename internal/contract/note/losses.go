@@ -92,7 +92,7 @@ var acceptedLosses = []lossGroup{
 	{"A watermark can follow only the times that the records have.", []*Kind{StreamTimeless, StreamFutureTimes, TimeAfterFilter}},
 	{"A mount or a clock is wrong, which Millrace can't tell from a correct one.", []*Kind{HostPassedOver, CursorAhead}},
 	{"A stream keeps running with the columns, windows and files that it has, and doesn't hold back what misses them.", []*Kind{
-		DroppedLate, StreamLate, StreamInput, UnknownField, UnknownFieldsSum, TableLacksColumn, PartsReplaced, LostWhileWaiting,
+		DroppedLate, StreamLate, StreamInput, PartsReplaced, LostWhileWaiting,
 		StreamSharedCSV, JoinReorders, StaleRows, StoppedClock,
 	}},
 }

@@ -148,3 +148,6 @@ func canonicalizeValue(text string, zone *time.Location) PartitionValue {
 	}
 	return PartitionValue{TextValue, text}
 }
+
+// OverriddenColumnSuffix is appended to the name of a file's own column if a folder's name supplies the values instead.
+const OverriddenColumnSuffix = " (in the file)"

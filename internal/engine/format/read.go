@@ -38,7 +38,6 @@ func DecodeText(ctx context.Context, in processor.Input, r ReadRequest) processo
 			yield(nil, err)
 			return
 		}
-		r.warnNewHeaderColumns(in)
 
 		decode := decodeSequentially
 		if r.Threads > 1 {
@@ -81,7 +80,6 @@ func (r ReadRequest) reportBatch(ctx context.Context, in processor.Input, d deco
 		}
 	}
 
-	r.warnIgnoredFields(d.batch.IgnoredFields...)
 	if r.OnNote != nil {
 		r.warnAboutAlteredRows(d.batch)
 	}

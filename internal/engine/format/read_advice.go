@@ -1,11 +1,17 @@
 package format
 
 import (
+	"cmp"
+	"errors"
+	"fmt"
 	"slices"
 	"strings"
 
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // alternativeNumberFormats are the common decimal marks and thousands separators, apart from the default.
@@ -79,4 +85,27 @@ func explainLateDoubt(m textreader.TypeMismatch) string {
 		return "the first records don't show whether the file has decimal commas; use --csv-decimal ',' if it does, or else --csv-decimal '.'"
 	}
 	return ""
+}
+
+// reasonWithStreamHint is like FormatBadRecordReason, but adds advice if a stream reads a value that doesn't fit a
+// declared type.
+func reasonWithStreamHint(in processor.Input, bad textreader.BadRecord) string {
+	reason := FormatBadRecordReason(bad, in.Format)
+	mismatches, _ := errors.AsType[textreader.TypeMismatches](bad.Err)
+	needsJSON := mismatches != nil && strings.Contains(mismatches[0].WiderType, "JSON")
+	if in.IsFromStream && needsJSON && mismatches[0].ExpectedType == "VARCHAR" {
+		name := jobspec.QuoteIdentifierIfNeeded(mismatches[0].Column.Name)
+		return fmt.Sprintf("%v (%s keeps values of any kind)", bad.Err, note.FormatFlag("", "types", name+" "+mismatches[0].WiderType))
+	}
+	if hasAdvice := reason != bad.Err.Error(); hasAdvice || !in.IsFromStream || mismatches == nil {
+		return reason
+	}
+
+	m := mismatches[0]
+	fallbackType := "VARCHAR"
+	if in.Format == pb.Format_FORMAT_JSON && m.ExpectedType != m.Column.Type {
+		fallbackType = "JSON"
+	}
+	declaration := jobspec.QuoteIdentifierIfNeeded(m.Column.Name) + " " + cmp.Or(m.WiderType, fallbackType)
+	return fmt.Sprintf("%s (%s reads it)", reason, note.FormatFlag("", "types", declaration))
 }

@@ -28,8 +28,7 @@ type ReadRequest struct {
 	// include filename, offset, the KafkaMetadataColumns, and the columns that come from folder names.
 	Columns []*workpb.Column
 	// ClosedColumns names the JSON columns whose objects must be read in full. If such an object has a field that the
-	// column's type lacks, the record is bad. A stream reports a note instead. The empty name stands for the whole
-	// record.
+	// column's type lacks, the record is bad. The empty name stands for the whole record.
 	ClosedColumns []string
 	// TimeZone is the zone of times without an offset; UTC if empty.
 	TimeZone string
@@ -69,7 +68,7 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOpt
 	o = textreader.DecoderOptions{
 		Dialect:             *dialect,
 		RejectUnknownFields: slices.Contains(r.ClosedColumns, ""),
-		WarnUnknownFields:   in.IsFromStream,
+		IsStream:            in.IsFromStream,
 		FallbackParser:      r.FallbackParser,
 	}
 	o.TimeZone, err = time.LoadLocation(r.TimeZone)
@@ -80,6 +79,9 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOpt
 	textColumns := columnsInText(in)
 	for _, c := range textColumns {
 		o.FieldNames = append(o.FieldNames, sourceFieldName(c))
+		if key, isOverridden := strings.CutSuffix(c.GetName(), OverriddenColumnSuffix); isOverridden && dialect.Format == textreader.JSON {
+			o.FieldNames = append(o.FieldNames, key)
+		}
 		o.AllowNonObjects = o.AllowNonObjects || c.GetWhole()
 	}
 
@@ -99,6 +101,9 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOpt
 			c.IsCenturyGuessed = found.GetCenturyGuessed()
 			if found.GetWhole() || dialect.Format == textreader.Lines {
 				c.Source = textreader.SourceRecord
+			}
+			if in.IsFromStream {
+				r.prepareForGrowth(&c, found, in.Format)
 			}
 		} else if sqlname.Equal(c.Name, "offset") && !slices.ContainsFunc(in.Parts, hasPartitionFolder(c.Name)) {
 			c.Source = textreader.SourceOffset
@@ -274,7 +279,7 @@ func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 			jobspec.QuoteIdentifierIfNeeded(m.Column.Name), m.TypeWithNanoseconds())
 	case mismatches != nil && explainLateDoubt(mismatches[0]) != "":
 		hint = explainLateDoubt(mismatches[0])
-	case mismatches != nil && mismatches[0].Column.IsEmptyInSample:
+	case mismatches != nil && mismatches[0].Column.IsEmptyInSample && mismatches[0].WiderType != "":
 		name := jobspec.QuoteIdentifierIfNeeded(mismatches[0].Column.Name)
 		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'",
 			name, mismatches[0].WiderType)

@@ -10,6 +10,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
@@ -54,6 +56,9 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 		return err
 	}
 	b.adoptStorageVariants(files, step.GetExisting())
+	if b.spec.GetFollow() != nil && step.GetFormat() == pb.Format_FORMAT_CSV {
+		allowAnyNumbers(step.GetExisting(), b.lastOutput.columns)
+	}
 	// Skip the check if the result's columns are unknown, or may come from a placeholder.
 	if len(b.lastOutput.columns) == 0 || b.source.inferred.HasOnlyPlaceholderColumn() {
 		return nil
@@ -156,4 +161,14 @@ func (b *stageBuilder) adoptExistingDialect(step *workpb.EncodeStep) error {
 func (p *planner) mayBeAllNullType(typ string) bool {
 	hasEmpty := slices.ContainsFunc(p.inferredInputs(), func(in *input) bool { return in.inferred.HasEmptyColumnOfType(typ) })
 	return hasEmpty || typ == "INTEGER" || typ == sql.NullType
+}
+
+// allowAnyNumbers lets a stream write decimal numbers to those columns of a CSV folder that so far have only integers,
+// because the stream's own columns may widen. A column of type NULL accepts values of any type.
+func allowAnyNumbers(existing *workpb.ExistingFiles, result []*workpb.Column) {
+	for _, c := range existing.GetColumns() {
+		if sqltype.IsInteger(c.GetType()) && sqltype.IsNumber(format.FindColumn(result, c.GetName()).GetType()) {
+			c.Type = sql.NullType
+		}
+	}
 }

@@ -151,7 +151,9 @@ func (p *planner) sourceInferenceRequest(listed connector.ListRequest) infer.Req
 
 // passThroughColumns implements infer.Request.FindPassThroughColumns.
 func (p *planner) passThroughColumns(ctx context.Context, t *infer.TableSchema, hasEmpty bool) ([]string, error) {
-	if p.graph.hasBranches || !protocol.CanRestartWithWiderTypes(p.spec) && !hasEmpty {
+	isCSVStream := p.spec.GetFollow() != nil && p.plan.GetFormat() == pb.Format_FORMAT_CSV
+	mayWidenToText := protocol.CanRestartWithWiderTypes(p.spec) || isCSVStream
+	if p.graph.hasBranches || !mayWidenToText && !hasEmpty {
 		return nil, nil
 	}
 	var queries []string // the queries of the leading SQL stages
@@ -180,6 +182,11 @@ func (in *input) inferSchema(ctx context.Context, r infer.Request, listing *conn
 	if err != nil {
 		return err
 	}
+	return in.useInferred(ctx, inferred, listing, files)
+}
+
+// useInferred is the part of inferSchema that follows the inference.
+func (in *input) useInferred(ctx context.Context, inferred *infer.Input, listing *connector.Listing, files *workpb.Plan) (err error) {
 	in.inferred = inferred
 	in.listing = new(*listing)
 	in.listing.Fragments = nil // in.inferred has them, and a million take much memory

@@ -293,6 +293,7 @@ type planner struct {
 	previousPlan         *workpb.Plan           // the plan of the job that this job replaces; nil if there is none
 	pinnedSnapshots      []*workpb.LakeSnapshot // the versions of tables that earlier plans have read
 	measuredResultBytes  []int64                // the measured sizes of results
+	distinctKeyTypes     []string               // see ReplanForNewColumns
 	newStreamColumns     []*workpb.Column       // the source's new columns; see ReplanForNewColumns
 	skipsSourcePruning   bool                   // pruneObjectsTentatively is disabled for the source's objects
 	skipsTablePruning    bool                   // pruneObjectsTentatively is disabled for the tables' objects

@@ -109,7 +109,7 @@ func explainUnknownColumns(message string) string {
 // openStreamSource returns the source of a stream, and fails if a stream can't read it.
 func (p *planner) openStreamSource(ctx context.Context) (connector.StreamSource, error) {
 	src := p.spec.GetSource()
-	if p.deps.SampleStreamStart == nil {
+	if p.deps.SampleStreamStart == nil && p.newStreamColumns == nil {
 		return nil, processor.Ineligible("this worker can't follow an input")
 	}
 	if src.GetFormat() == pb.Format_FORMAT_WEBDATASET {
@@ -145,63 +145,6 @@ func (p *planner) inferFromMessageSchemas(ctx context.Context, listing *connecto
 		return processor.Fail(class, "%s has no message yet, and the registry has no schema for it", p.source.traits.DisplayName)
 	}
 	return p.source.inferSchema(ctx, p.sourceInferenceRequest(p.listRequest(p.source)), listing, p.plan)
-}
-
-// ReplanForNewColumns replans a running stream that has no state, after the stream's schemas have gained columns. It
-// returns the stream's new step, and has no side effects. The columns may come from another worker, so they are not
-// trusted.
-func ReplanForNewColumns(ctx context.Context, job *workpb.JobContext, columns []*workpb.Column, deps Deps) (*workpb.StreamStep, error) {
-	for _, c := range columns {
-		if !sqlsplit.IsSafeTypeName(c.GetType()) {
-			return nil, processor.ForgedPlanError("%.200q is not a column type", c.GetType())
-		}
-	}
-	if job.GetSpec().GetFollow() == nil || len(columns) == 0 {
-		return nil, errNewColumnsWithoutSchema()
-	}
-
-	p := newPlanner(job, deps)
-	p.isPlanOnly = true
-	p.newStreamColumns = proto.CloneOf(&workpb.Plan{Columns: columns}).Columns
-	p.previousPlan = nil
-	plan, err := p.planWithRetries(ctx)
-	if err != nil {
-		return nil, rewriteFailureMessage(err, func(message string) string {
-			return "the topic's schema has changed, and the job doesn't fit the new columns: " + message
-		})
-	}
-	return plan.GetStages()[0].GetSteps()[0].GetStream(), nil
-}
-
-// replanStreamWithNewColumns is planStream for ReplanForNewColumns. The stream keeps its start position, and the format
-// and partitions of its output files.
-func (p *planner) replanStreamWithNewColumns(ctx context.Context) error {
-	if !p.source.traits.HasMessageSchemas {
-		return errNewColumnsWithoutSchema()
-	}
-
-	running := p.job.GetPlan()
-	if running.GetOutputTable() != nil {
-		if err := p.inspectOutputFolder(ctx); err != nil {
-			return err
-		}
-	} else if p.spec.GetSink().GetFiles() != nil {
-		p.makeSpecMutable()
-		p.spec.Sink.Format = running.GetResultFormat()
-		p.spec.Sink.Files.PartitionBy = running.GetFileEncoding().GetPartitionBy()
-	}
-
-	listing := &connector.Listing{
-		Format: pb.Format_FORMAT_JSON, Columns: p.newStreamColumns, MessageSample: &connector.MessageSample{IsPartial: true},
-	}
-	if err := p.inferFromMessageSchemas(ctx, listing); err != nil {
-		return err
-	}
-	return p.buildStreamPlan(ctx, &StreamStart{})
-}
-
-func errNewColumnsWithoutSchema() error {
-	return processor.ForgedPlanError("it gains columns without a schema")
 }
 
 // buildStreamPlan makes a stream's plan, once the format and the columns of its source are known.

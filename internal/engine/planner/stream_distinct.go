@@ -42,6 +42,7 @@ func (b *stageBuilder) tryAddStreamDistinct(ctx context.Context, s *pb.Stage, sp
 		return false, processor.Fatal("stage %s: a stream can have only one DISTINCT: move this one to a second job", b.stageName)
 	}
 
+	b.distinctKeyTypes = distinct.KeyTypes
 	b.unifySchemaPerBatch()
 	keyed := &workpb.SqlStep{Query: distinct.KeyedRowsQuery, Columns: split.BatchColumns, Result: distinct.KeyedRowsColumns}
 	stage := b.addSQLStep(keyed, split.Traits, arrowOutput(distinct.KeyedRowsColumns))

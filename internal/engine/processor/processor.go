@@ -88,8 +88,7 @@ type Input struct {
 	// IgnoresBadRecord reports whether an unreadable text record is dropped silently. It is nil unless the source has
 	// ignore_errors. If it is set, unknown JSON fields are not errors.
 	IgnoresBadRecord func(*BadRecord) bool
-	// IsFromStream means that the parts come from a stream. An unknown field then produces a note instead of a bad
-	// record.
+	// IsFromStream means that the parts come from a stream, whose columns may grow; see format.ColumnGrowth.
 	IsFromStream bool
 	// MaxRecordBytes is the longest record allowed; never 0.
 	MaxRecordBytes int64

@@ -127,6 +127,9 @@ type SchemaEvolver interface {
 	// OnSchemas passes the names of all schema fields to the sink. Call it before Commit. The sink calls onNote to
 	// show a note at once.
 	OnSchemas(fields []string, onNote func(*pb.Note))
+	// CheckChangedColumns says why the sink can't store result columns that are new or have a new type. The obstacle
+	// is "" if it can. Call it after Fence.
+	CheckChangedColumns(ctx context.Context, changed *arrow.Schema) (obstacle string, err error)
 }
 
 // Alerter is a sink that needs a separate Commit for each window, even for an empty one. It can't store committed

@@ -74,8 +74,8 @@ type progress struct {
 	Tables map[string]*tableSnapshot `json:",omitempty"`
 	// StateTypes are the column types of the state. Only the first line of a checkpoint has them.
 	StateTypes []string `json:"Types,omitempty"`
-	// EvolvedColumns lists the input's columns if a new schema has changed them since the plan was made. Only the first
-	// line of a checkpoint has this field.
+	// EvolvedColumns lists the input's columns if they have grown since the plan was made. Only the first line of a
+	// checkpoint has this field.
 	EvolvedColumns []*workpb.Column `json:"Grown,omitempty"`
 	// PendingRows is the number of state rows that belong to groups whose last change is not written yet. These
 	// rows come first in a checkpoint.
@@ -195,6 +195,9 @@ func (d *driver) restoreCheckpoint(ctx context.Context, from *checkpointReader) 
 	}
 
 	d.progress = *from.progress
+	if len(d.evolvedColumns) > 0 {
+		d.StateDigest = stateDigest(d.plan)
+	}
 	d.IsSoleWriter = d.IsSoleWriter && !d.startedInFirstLease
 	if d.SavedWatermarks != nil {
 		d.SavedWatermarks.AllowedLateness = d.watermarks.AllowedLateness

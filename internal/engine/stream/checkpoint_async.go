@@ -90,7 +90,7 @@ func (s *queryState) rowAndKeyCount() int64 {
 // checkpoint is then written in the background, while the stream continues.
 func (l *leasedDriver) needsAsyncCheckpoint() bool {
 	isFollowingInput := l.replayTarget == nil && !l.isPreparingTakeover() && !l.isDryRun
-	mustWait := l.buffersResults() || l.mustCheckpointBeforeInput()
+	mustWait := l.buffersResults() || l.hasSchemaChanged || l.mustCheckpointBeforeInput()
 	return isFollowingInput && !mustWait && l.state.rowAndKeyCount() >= largeStateRows
 }
 

@@ -45,6 +45,7 @@ type driver struct {
 	*statelessSteps
 	originalPlan     *workpb.StreamStep // the coordinator's plan, before any columns were added
 	hasSchemaChanged bool               // columns were added, so the next lease needs a new driver
+	growth           growthState
 
 	// Running bundles.
 	pool                 *executorPool
@@ -58,12 +59,10 @@ type driver struct {
 	warnDeletedFilesOnce sync.Once // warns that written files will be deleted
 
 	// Reading the input.
-	inputBuffer   *sources.Buffer
+	inputReader
 	readsPipe     bool // see Deps.ReadsPipe
 	readStartedAt time.Time
-	stopRequested <-chan struct{}    // closed to stop the job
-	cancelRead    context.CancelFunc // stops the source
-	readDone      chan struct{}      // closed when the source has stopped
+	stopRequested <-chan struct{} // closed to stop the job
 
 	// Turning epochs into results.
 	mergeSteps   []chain.PreparedStep // compute a group's results from its state rows
@@ -112,6 +111,21 @@ type driver struct {
 	replacedJobProgress *progress // the replaced job's progress, if its state can't be reused
 }
 
+// inputReader is a source that runs in its own goroutine, and the buffer that it fills.
+type inputReader struct {
+	inputBuffer *sources.Buffer
+	cancelRead  context.CancelFunc // stops the source; nil if none is running
+	readDone    chan struct{}      // closed when the source has stopped
+}
+
+// stopReading stops the source, if it is running.
+func (r *inputReader) stopReading() {
+	if r.cancelRead != nil {
+		r.cancelRead()
+		<-r.readDone
+	}
+}
+
 // delayedInputBufferBytes is the size of the input buffer for a job that uses --start-after.
 const delayedInputBufferBytes = 64 << 20
 
@@ -136,7 +150,7 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 		bookmarkDraft:           job.GetPlan().GetBookmark(),
 		statelessSteps:          &statelessSteps{plan: plan, job: job},
 		originalPlan:            plan,
-		inputBuffer:             sources.NewBuffer(),
+		inputReader:             inputReader{inputBuffer: sources.NewBuffer()},
 		positionsSinceLastClose: sources.Positions{},
 		minRecordAge:            job.GetSpec().GetStartAfter().AsDuration(),
 		watermarks:              watermark.NewTracker(allowedLateness, durationOr(follow.GetIdle(), DefaultIdleTimeout)),
@@ -179,9 +193,6 @@ func durationOr(specified *durationpb.Duration, defaultValue time.Duration) time
 
 // startReading starts a goroutine that reads the input into the buffer, from the driver's positions.
 func (d *driver) startReading(input sources.Source) {
-	if isDistributed(d.plan) {
-		d.pool.dialect = d.dialect
-	}
 	// With a dialect, the buffer can find the ends of records, and so cut small or exactly sized bundles.
 	if isDistributed(d.plan) || d.statefulFunc != nil || d.batching.IsExplicit() {
 		d.inputBuffer.Dialect = d.dialect
@@ -201,25 +212,22 @@ func (d *driver) startReading(input sources.Source) {
 	ctx, stop := context.WithCancel(context.Background())
 	d.cancelRead = stop
 	d.readDone = make(chan struct{})
-	d.readStartedAt = time.Now()
 	from := maps.Clone(d.Positions)
 	known := d.KnownFiles
 	if d.replayTarget != nil {
 		known = d.replayTarget.KnownFiles
 	}
 	d.inputBuffer.RestoreKnownFiles(known)
+	reader := d.inputReader // the reader may pass to the next driver
 	go func() {
-		defer close(d.readDone)
-		d.inputBuffer.EndInput(input.Run(ctx, text, from, d.inputBuffer))
+		defer close(reader.readDone)
+		reader.inputBuffer.EndInput(input.Run(ctx, text, from, reader.inputBuffer))
 	}()
 }
 
 // close stops the source and the executors, and releases everything. It also works on a partly started driver.
 func (d *driver) close() error {
-	if d.cancelRead != nil {
-		d.cancelRead()
-		<-d.readDone
-	}
+	d.stopReading()
 	d.pool.close()
 	errs := []error{d.statelessSteps.close(), chain.Close(d.postDistinctSteps), chain.Close(d.mergeSteps), d.statefulFunc.close()}
 	d.bufferedResults.Release()
@@ -251,7 +259,7 @@ type leasedDriver struct {
 }
 
 // beginLease binds a driver to a lease of the given length. It wraps the attempt's SkipBadRecord and EmitNote, so that
-// bad records and unknown fields are counted for the stream's loss reports.
+// bad records and changed values are counted for the stream's loss reports.
 func beginLease(ctx context.Context, d *driver, a *processor.Attempt, length time.Duration) *leasedDriver {
 	l := &leasedDriver{driver: d, ctx: ctx, attempt: new(*a), leaseStartedAt: time.Now(), leaseEndsAt: time.Now().Add(length)}
 	l.epochStartedAt = l.leaseStartedAt
@@ -269,8 +277,6 @@ func beginLease(ctx context.Context, d *driver, a *processor.Attempt, length tim
 	}
 	l.attempt.EmitNote = func(n *pb.Note) {
 		switch {
-		case note.UnknownField.Is(n):
-			n = d.lossReporter.recordUnknownField(n, time.Now()) // nil for a repeat
 		case note.ChangedOnRead.Is(n):
 			d.lossReporter.recordChangedColumn(n, time.Now())
 		case note.StreamFutureTimes.Is(n):
@@ -278,7 +284,7 @@ func beginLease(ctx context.Context, d *driver, a *processor.Attempt, length tim
 		case note.DeletedFiles.Is(n):
 			d.warnDeletedFilesOnce.Do(func() { d.lossReporter.addNote(n) })
 		}
-		if n != nil && a.EmitNote != nil {
+		if a.EmitNote != nil {
 			a.EmitNote(n)
 		}
 	}
@@ -329,11 +335,13 @@ func (l *leasedDriver) run(from checkpointOpener, out io.Writer) (outcome leaseO
 	defer l.pendingResults.Release()
 	defer func() { l.logLossNotes(time.Now()) }()
 
-	// Normally the bookmark may lag behind. However, if this is the job's first checkpoint or has new table snapshots,
-	// a replay from an earlier one would give different results, so nothing may be committed before the copy is done.
+	// Normally the bookmark may lag behind. However, if this is the job's first checkpoint or has new table snapshots
+	// or columns, a replay from an earlier one would give different results, so nothing may be committed before the copy
+	// is done.
 	waitForBookmarkCopy := l.startBookmarkCopy(from)
-	if l.attempt.StartPosition == 1 || l.lookupTables.needsBookmarkCopy {
+	if l.attempt.StartPosition == 1 || l.lookupTables.needsBookmarkCopy || l.growth.needsBookmarkCopy {
 		err = waitForBookmarkCopy()
+		l.growth.needsBookmarkCopy = false
 		l.lookupTables.needsBookmarkCopy = false
 		if err != nil {
 			return streamContinues, err

@@ -143,7 +143,7 @@ func (b *batchingFixture) run(t *testing.T) {
 			}
 			b.dropped = b.dropped || strings.Contains(n.GetText(), "without results for 4 bytes of standard input")
 		}
-		k, err := s.startDriver(t.Context(), a, nil)
+		k, err := s.startDriver(t.Context(), a, nil, &handover{})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -76,7 +76,7 @@ func (l *leasedDriver) enqueueDueBundles(now time.Time) time.Time {
 	backlogBytes := l.backlogBundleBytes()
 	for {
 		hasCapacity := l.dispatchBundles(now)
-		if !hasCapacity || l.isStopRequested() || l.isStatefulEpochFull() {
+		if !hasCapacity || l.isStopRequested() || l.isStatefulEpochFull() || l.growth.isDecisionDue() {
 			return time.Time{}
 		}
 		due, maxBytes := l.nextBundleDue(now)
@@ -115,10 +115,11 @@ func (d *driver) backlogBundleBytes() int64 {
 
 // enqueueBundle adds chunks of input to the queue as one bundle. It returns false if there are no chunks.
 func (l *leasedDriver) enqueueBundle(chunks []sources.Chunk, now time.Time) bool {
+	chunks, refusedRecords := l.admitInput(chunks)
 	if len(chunks) == 0 {
 		return false
 	}
-	t := &queueTask{enqueuedAt: now, inputBytes: totalChunkBytes(chunks)}
+	t := &queueTask{enqueuedAt: now, inputBytes: totalChunkBytes(chunks), refusedRecords: refusedRecords}
 	entry := l.pool.queue.AddBundle(t, t.inputBytes, l.averageBundle.estimateDuration(t.inputBytes))
 	t.bundle = &bundle{
 		chunks:             chunks,

@@ -61,6 +61,7 @@ type epoch struct {
 // or a failed bundle, it removes and returns that entry too. Otherwise last is nil.
 func (l *leasedDriver) popFinishedBundles(e *epoch) (last *queueEntry, err error) {
 	for {
+		l.checkNextResultForGrowth()
 		last = l.pool.queue.PopReady()
 		if last == nil || last.IsWindowClose || last.Value.err != nil {
 			return last, nil

@@ -59,6 +59,10 @@ func (l *leasedDriver) followInput() (leaseOutcome, error) {
 		case newColumns != nil && l.canEvolveSchema(bufferedBytes):
 			l.beginSchemaEvolution(newColumns)
 			return streamContinues, nil
+		case l.growth.isDecisionDue() && l.isQueueSettled() && !l.isStopping():
+			if endsLease, err := l.decideGrowth(); endsLease || err != nil {
+				return streamContinues, err
+			}
 		case isCaughtUp && inputEnded:
 			return streamEnded, l.commitFinalResults()
 		case l.isCheckpointDue(now) && !l.isStopping():

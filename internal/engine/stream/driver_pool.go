@@ -30,6 +30,8 @@ type queueTask struct {
 	bundle     *bundle // nil if the entry closes windows
 	inputBytes int64
 	enqueuedAt time.Time
+	// refusedRecords says, for the records that need other columns, why they can't have them.
+	refusedRecords map[int64]string
 
 	result      *bundleResult // the first result to arrive
 	err         error         // the error that came with that result
@@ -43,7 +45,8 @@ func (t *queueTask) subtask(chunks []sources.Chunk) queue.BundlePart[*queueTask]
 	s := *t.bundle
 	s.chunks = chunks
 	size := totalChunkBytes(chunks)
-	return queue.BundlePart[*queueTask]{Value: &queueTask{bundle: &s, inputBytes: size, enqueuedAt: t.enqueuedAt}, Bytes: size}
+	part := &queueTask{bundle: &s, inputBytes: size, enqueuedAt: t.enqueuedAt, refusedRecords: t.refusedRecords}
+	return queue.BundlePart[*queueTask]{Value: part, Bytes: size}
 }
 
 // executorPool connects a driver's queue with its executors. It lives longer than a single lease, so a checkpoint

@@ -119,7 +119,7 @@ func runWithAutoscaling(t *testing.T, from *timestampSource, through *service, t
 		},
 	}
 	a := &processor.Attempt{AttemptNumber: 1, ReportRead: func(int64, int64) {}, ReportDelivered: func(*pb.Counters) {}, SetStatus: func(string) {}}
-	k, err := s.startDriver(t.Context(), a, nil)
+	k, err := s.startDriver(t.Context(), a, nil, &handover{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -90,6 +90,9 @@ type statelessSteps struct {
 func (st *statelessSteps) open(makeStep func(*workpb.Step) (processor.Step, error)) (err error) {
 	st.inputTemplate = source.NewReader(st.job.GetSpec().GetSource(), st.job.GetPlan(), source.Options{}).StepInput(nil)
 	st.inputTemplate.IsFromStream = true
+	if st.inputTemplate.IgnoresBadRecord != nil {
+		st.inputTemplate.IgnoresBadRecord = func(bad *processor.BadRecord) bool { return !textreader.MayNeedGrowth(bad.Cause) }
+	}
 	st.dialect, err = format.InputDialect(st.inputTemplate)
 	if err != nil {
 		return err

@@ -350,18 +350,18 @@ func splitBatchesAtRow(batches []arrow.RecordBatch, rows int64) (first, rest []a
 }
 
 // chunksAsInput wraps chunks as the input of the first step.
-func (r *bundleRun) chunksAsInput(chunks []sources.Chunk) processor.Input {
-	in := r.inputTemplate
+func (st *statelessSteps) chunksAsInput(chunks []sources.Chunk) processor.Input {
+	in := st.inputTemplate
 	for _, chunk := range chunks {
 		if len(chunk.MessageEnds) > 0 {
-			in.Parts = append(in.Parts, messagesAsInputPart(chunk, r.job.GetSpec().GetSource()))
+			in.Parts = append(in.Parts, messagesAsInputPart(chunk, st.job.GetSpec().GetSource()))
 			continue
 		}
 		in.Parts = append(in.Parts, processor.Part{
-			Name: chunk.DisplayName, UserPath: chunk.DisplayName, HivePartitionPath: r.partitionFolders(chunk),
+			Name: chunk.DisplayName, UserPath: chunk.DisplayName, HivePartitionPath: st.partitionFolders(chunk),
 			Offset: chunk.From, EstimatedBytes: int64(len(chunk.Text)), CSVHeaderNames: chunk.Columns,
 			OpenText: func(context.Context) (io.ReadCloser, error) {
-				text, err := source.NewUTF8Reader(bytes.NewReader(chunk.Text), r.job.GetSpec().GetSource())
+				text, err := source.NewUTF8Reader(bytes.NewReader(chunk.Text), st.job.GetSpec().GetSource())
 				return io.NopCloser(text), err
 			},
 		})
@@ -370,8 +370,8 @@ func (r *bundleRun) chunksAsInput(chunks []sources.Chunk) processor.Input {
 }
 
 // partitionFolders returns the folder path from which a chunk of a file gets its partition columns, such as year=2026.
-func (r *bundleRun) partitionFolders(chunk sources.Chunk) string {
-	return source.HivePartitionPath(r.job.GetSpec().GetSource(), &workpb.Fragment{Name: chunk.DisplayName})
+func (st *statelessSteps) partitionFolders(chunk sources.Chunk) string {
+	return source.HivePartitionPath(st.job.GetSpec().GetSource(), &workpb.Fragment{Name: chunk.DisplayName})
 }
 
 // checkPartitionFolders fails if the value in a new partition folder's name doesn't fit the column's type. Every record

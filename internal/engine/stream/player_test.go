@@ -52,6 +52,15 @@ type replayableSource struct {
 	sample    []byte // if set, Sample returns this instead of the first records
 	seed      uint64
 	runs      atomic.Uint64
+	// moreFields, if set, returns further members for a record's object, each after a comma.
+	moreFields func(record) string
+}
+
+func (l *replayableSource) line(r record) string {
+	if l.moreFields == nil {
+		return r.line()
+	}
+	return strings.TrimSuffix(r.line(), "}\n") + l.moreFields(r) + "}\n"
 }
 
 func (l *replayableSource) Sample(context.Context, sources.SampleCheck) ([]byte, string, error) {
@@ -60,7 +69,7 @@ func (l *replayableSource) Sample(context.Context, sources.SampleCheck) ([]byte,
 	}
 	var text []byte
 	for _, name := range slices.Sorted(maps.Keys(l.fragments)) {
-		text = append(text, l.fragments[name][0].line()...)
+		text = append(text, l.line(l.fragments[name][0])...)
 	}
 	return text, "", nil
 }
@@ -81,7 +90,7 @@ func (l *replayableSource) Run(ctx context.Context, _ sources.TextFormat, from s
 			n := min(random.IntN(20), len(records))
 			p := sources.Chunk{Fragment: name, DisplayName: name, From: at[name], To: at[name] + int64(n), ProducedAt: time.Now()}
 			for i, r := range records[:n] {
-				p.Text, p.MessageEnds = append(p.Text, r.line()...), append(p.MessageEnds, sources.MessageEnd{Bytes: len(r.line()), Position: p.From + int64(i) + 1})
+				p.Text, p.MessageEnds = append(p.Text, l.line(r)...), append(p.MessageEnds, sources.MessageEnd{Bytes: len(l.line(r)), Position: p.From + int64(i) + 1})
 			}
 			if n > 0 {
 				if err := to.Put(ctx, p); err != nil {
@@ -242,6 +251,9 @@ func planStream(t testing.TB, job *workpb.JobContext, query string, follow *pb.F
 	job.Plan = plan
 	if err := planner.VerifyStage(t.Context(), &workpb.JobContext{Spec: job.Spec, Plan: &workpb.Plan{}, Stage: plan.GetStages()[0]}, planner.Deps{OpenSQL: engine.AcquirePlanner}); err != nil {
 		t.Fatal(err)
+	}
+	deps.ReplanForColumns = func(ctx context.Context, columns []*workpb.Column) (*workpb.Plan, []string, error) {
+		return planner.ReplanForNewColumns(ctx, job, columns, planner.Deps{OpenSQL: engine.AcquirePlanner})
 	}
 	deps.MakeStep = func(s *workpb.Step) (processor.Step, error) {
 		if s.GetPython() != nil {

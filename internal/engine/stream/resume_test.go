@@ -153,6 +153,7 @@ func TestDeadLetters_EachBadRecordIsSavedOnce(t *testing.T) {
 	})
 }
 
+// The field takes the type of its first value, so a later string is a bad record unless nothing reads it.
 func TestSchema_NumberInFieldSampledAsNull(t *testing.T) {
 	const sample = `{"key":"a","v":null}` + "\n"
 	const text = sample + `{"key":"b","v":9}` + "\n" + `{"key":"c","v":"7"}` + "\n"
@@ -160,14 +161,14 @@ func TestSchema_NumberInFieldSampledAsNull(t *testing.T) {
 		query, want string
 		bad         int64
 	}{
-		{"SELECT key, 1 AS n FROM input WHERE v > '10'", "c=1", 1},
-		{"SELECT key, 1 AS n, v FROM input", "a=1 b=1 c=1", 0},
+		{"SELECT key, 1 AS n FROM input WHERE v::VARCHAR > '5'", "b=1", 1},
+		{"SELECT key, 1 AS n, v FROM input", "a=1 b=1", 1},
 		{"SELECT key, 1 AS n FROM input", "a=1 b=1 c=1", 0},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			r := &jobSequence{t: t, follow: &pb.Follow{}}
 			got := r.next(c.query, &scriptedSource{replayableSource{sample: []byte(sample)}, []map[string]string{{"f": text}}})
-			if got != c.want || r.deadLettered != c.bad || c.bad > 0 && !strings.Contains(r.reason, "--types 'v BIGINT'") {
+			if got != c.want || r.deadLettered != c.bad || c.bad > 0 && !strings.Contains(r.reason, "--types 'v VARCHAR'") {
 				t.Errorf("%s: got %q and %d bad records (%s), want %q and %d", c.query, got, r.deadLettered, r.reason, c.want, c.bad)
 			}
 		})

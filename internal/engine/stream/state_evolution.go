@@ -3,6 +3,7 @@ package stream
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -18,13 +19,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A stream without state gains columns when the schemas of its messages gain fields. The source stops before the
-// first message that needs different columns. The driver finishes the earlier messages, writes a checkpoint that
-// lists the new columns, and ends. The next driver and its executors plan their steps again for these columns. The
-// coordinator keeps the original plan.
+// A stream's columns grow when the schemas of its messages gain fields, or when a record doesn't fit the inferred columns
+// (state_growth.go). In both cases, the driver finishes the earlier records, writes a checkpoint that lists the new
+// columns, and ends. The next driver and its executors plan their steps again for these columns, and the driver casts
+// the state to the new types. The coordinator keeps the original plan.
+//
+// The columns therefore change only at checkpoints, so a replay reads each record as the first run did.
 
-// allowsSchemaEvolution reports whether the stream accepts new columns. A stream that writes CSV files doesn't, because
-// all files of a folder need the same header.
+// allowsSchemaEvolution reports whether the stream accepts whatever columns a new schema has. Any other stream grows only
+// as its records require, because each change must be checked against its state or its CSV header.
 func (d *driver) allowsSchemaEvolution() bool {
 	return len(d.plan.GetKept()) == 0 && d.job.GetPlan().GetFileEncoding().GetFormat() != pb.Format_FORMAT_CSV
 }
@@ -35,33 +38,63 @@ func (s *streamStep) planForColumns(ctx context.Context, columns []*workpb.Colum
 	if len(columns) == 0 {
 		return s.plan, s.job, nil
 	}
-	replanned, err := s.deps.ReplanForColumns(ctx, columns)
+	replanned, _, err := s.deps.ReplanForColumns(ctx, columns)
 	if err != nil {
-		return nil, nil, err
+		return nil, nil, fmt.Errorf("the job doesn't fit the new columns of its input: %w", err)
 	}
-	plan := proto.CloneOf(s.plan)
+	plan := streamStepOf(replanned)
+	plan.Start = s.plan.GetStart()
+	plan.Since = s.plan.Since
+	plan.Folders = s.plan.GetFolders()
 	job := proto.CloneOf(s.job)
-	plan.Rows = replanned.GetRows()
-	plan.Stateful = replanned.GetStateful()
 	job.Plan.Columns = columns
+	job.Plan.ResultColumns = replanned.GetResultColumns()
 	return plan, job, nil
 }
 
+func streamStepOf(plan *workpb.Plan) *workpb.StreamStep {
+	return plan.GetStages()[0].GetSteps()[0].GetStream()
+}
+
 // newDriverForCheckpoint returns a driver whose plan matches the input columns recorded in a checkpoint. The checkpoint
-// may be nil. A job's first lease always uses the job's own plan, because its checkpoint comes from another job.
+// may be nil.
 func (s *streamStep) newDriverForCheckpoint(ctx context.Context, a *processor.Attempt, from *checkpointReader) (*driver, error) {
 	var columns []*workpb.Column
-	if from != nil && a.StartPosition > 0 {
+	if from != nil {
 		columns = from.progress.EvolvedColumns
 	}
+	isFromOtherJob := a.StartPosition == 0
+	if isFromOtherJob {
+		columns = inheritGrownColumns(s.job.GetPlan().GetColumns(), columns)
+	}
 	plan, job, err := s.planForColumns(ctx, columns)
+	if err != nil && isFromOtherJob && ctx.Err() == nil { // this job's query doesn't fit the other job's columns
+		columns = nil
+		plan, job, err = s.planForColumns(ctx, columns)
+	}
 	if err != nil {
 		return nil, err
 	}
+
 	d := newDriver(plan, job)
 	d.originalPlan = s.plan
 	d.evolvedColumns = columns
+	d.growth = growthState{replan: s.deps.ReplanForColumns, needsBookmarkCopy: len(columns) > 0, refusals: map[string]string{}}
 	return d, nil
+}
+
+// inheritGrownColumns returns a job's columns, together with what the job that it replaces has inferred since it was
+// planned. It returns nil if that changes nothing. Declared types take precedence.
+func inheritGrownColumns(own, grown []*workpb.Column) []*workpb.Column {
+	inherited := slices.DeleteFunc(slices.Clone(grown), func(c *workpb.Column) bool {
+		planned := format.FindColumn(own, c.GetName())
+		isDeclared := planned != nil && !planned.GetGuessed()
+		return !c.GetGuessed() || isDeclared || planned.GetType() == c.GetType()
+	})
+	if len(inherited) == 0 {
+		return nil
+	}
+	return format.WithColumns(own, inherited)
 }
 
 // asSchemaChange examines the error with which a source has stopped. If the source needs new columns, it returns these
@@ -73,27 +106,46 @@ func asSchemaChange(err error) ([]*workpb.Column, error) {
 	return nil, err
 }
 
-// canEvolveSchema reports whether the driver has finished the records that precede a new schema, and so can switch to
-// new columns. Records that are held during an outage are left to the next driver, because only later records can show
-// whether the outage is over.
+// isQueueSettled reports whether the driver has finished the queued records, and so can switch to new columns. Records
+// that are held during an outage are left to the next driver, because only later records can show whether the outage is
+// over.
+func (d *driver) isQueueSettled() bool {
+	return d.pool.queue.Len() == 0 || d.isQueueHeld()
+}
+
+func (d *driver) isQueueHeld() bool {
+	return d.pool.queue.Outage().HeldRecords > 0 && d.pool.queue.ReadyCount() == 0
+}
+
+// canEvolveSchema reports whether the driver has finished the records that precede a new schema.
 func (l *leasedDriver) canEvolveSchema(bufferedBytes int64) bool {
-	q := l.pool.queue
-	isCaughtUp := q.Len() == 0 && bufferedBytes == 0
-	return isCaughtUp || (q.Outage().HeldRecords > 0 && q.ReadyCount() == 0)
+	return l.pool.queue.Len() == 0 && bufferedBytes == 0 || l.isQueueHeld()
 }
 
 // beginSchemaEvolution makes this lease the driver's last, and notifies the user which columns change.
 func (l *leasedDriver) beginSchemaEvolution(columns []*workpb.Column) {
 	const maxNoteBytes = 1000
-	var changed []string
-	for _, c := range columns {
-		if format.FindColumn(l.job.GetPlan().GetColumns(), c.GetName()).GetType() != c.GetType() {
-			changed = append(changed, jobspec.QuoteIdentifierIfNeeded(c.GetName())+" "+c.GetType())
-		}
-	}
 	l.evolvedColumns = columns
 	l.hasSchemaChanged = true
-	l.logAndSaveNote(note.SchemaChanged.New("columns", protocol.Truncate(strings.Join(changed, ", "), maxNoteBytes)))
+	if changed := changedColumns(l.job.GetPlan().GetColumns(), columns); len(changed) > 0 {
+		l.logAndSaveNote(note.SchemaChanged.New("columns", protocol.Truncate(declareColumns(changed), maxNoteBytes)))
+	}
+}
+
+// changedColumns returns the columns that are new, or have a new type.
+func changedColumns(before, after []*workpb.Column) []*workpb.Column {
+	return slices.DeleteFunc(slices.Clone(after), func(c *workpb.Column) bool {
+		return format.FindColumn(before, c.GetName()).GetType() == c.GetType()
+	})
+}
+
+// declareColumns returns the value of --types that declares the columns.
+func declareColumns(columns []*workpb.Column) string {
+	var declarations []string
+	for _, c := range columns {
+		declarations = append(declarations, jobspec.QuoteIdentifierIfNeeded(c.GetName())+" "+c.GetType())
+	}
+	return strings.Join(declarations, ", ")
 }
 
 // logAndSaveNote logs a note at once, and keeps it for the job's summary.
@@ -114,11 +166,15 @@ func (srv *executorServer) rebuildForColumns(ctx context.Context, columns []*wor
 	if err != nil {
 		return err
 	}
+	running := runningSteps{}
+	running.detach(srv.plan.GetRows(), srv.rowSteps)
 	err = srv.statelessSteps.close()
 	srv.plan = plan
 	srv.job = job
 	srv.evolvedColumns = columns
 	srv.rowSteps = nil
 	srv.partialAggSteps = nil
-	return errors.Join(err, srv.open(srv.streamStep.stepFactory(srv.lookupTables)))
+	srv.eventTimeSteps = nil
+	openErr := srv.open(running.reuseOr(srv.streamStep.stepFactory(srv.lookupTables)))
+	return errors.Join(err, openErr, running.close())
 }

@@ -1,8 +1,6 @@
 package stream
 
 import (
-	"cmp"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -13,7 +11,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -71,16 +68,15 @@ func (t *lossThrottle) takeDueCount(now time.Time) (count int64) {
 	return count
 }
 
-// lossReporter creates the notes about the records and fields that a stream leaves out. It has no I/O or clock.
+// lossReporter creates the notes about the records that a stream leaves out. It has no I/O or clock.
 type lossReporter struct {
 	lock sync.Mutex // needed because the steps of a chain run concurrently
 
-	deadLetters, lateRecords, nullTimeRecords    lossThrottle
-	unknownFields, inputWarnings, changedColumns lossThrottle
+	deadLetters, lateRecords, nullTimeRecords lossThrottle
+	inputWarnings, changedColumns             lossThrottle
 
-	suggestedTypes map[string]string // for each column, a type that would also hold its unknown fields
-	pendingNotes   []*pb.Note        // the notes that takeNotes has not returned yet
-	typeAdvice     string            // appended to the notes about unknown fields and mismatched types
+	pendingNotes []*pb.Note // the notes that takeNotes has not returned yet
+	typeAdvice   string     // appended to the notes about mismatched types
 }
 
 // rawJSONAdvice returns the advice for avoiding guessed column types altogether. It is empty unless the stream passes
@@ -172,49 +168,6 @@ func (r *lossReporter) recordChangedColumn(n *pb.Note, now time.Time) {
 	}
 }
 
-// recordUnknownField counts a reader's note about an unknown field. If the field should be reported at once, it returns
-// the note to show, and otherwise nil. That note suggests a column type that covers all of the column's unknown fields.
-func (r *lossReporter) recordUnknownField(n *pb.Note, now time.Time) (reported *pb.Note) {
-	r.lock.Lock()
-	defer r.lock.Unlock()
-
-	// Widen the column's suggested type to include this field.
-	column := n.Values["column"]
-	typ := n.Values["type"]
-	if r.suggestedTypes == nil {
-		r.suggestedTypes = map[string]string{}
-	}
-	if known, found := r.suggestedTypes[column]; found || len(r.suggestedTypes) < maxReportedLossCauses {
-		typ = format.SuggestedType(textreader.UnifyTypes(cmp.Or(known, typ), typ))
-		r.suggestedTypes[column] = typ
-	}
-
-	// A new field gets a note of its own. A known field that is due to be reported again triggers a summary.
-	causes := len(r.unknownFields.seenCauses)
-	if !r.unknownFields.recordLoss(1, n.Values["field"], n.Values["field"], now) {
-		return nil
-	}
-	if isRepeat := len(r.unknownFields.seenCauses) == causes; isRepeat {
-		r.summarizeUnknownFields(n.Values["field"], now)
-		return nil
-	}
-	reported = note.WithValues(n, "type", typ, "advice", r.typeAdvice)
-	r.pendingNotes = append(r.pendingNotes, reported)
-	return reported
-}
-
-// summarizeUnknownFields adds a summary of the unknown fields, with as many suggested types as fit into a note.
-func (r *lossReporter) summarizeUnknownFields(latest string, now time.Time) {
-	var declared []string
-	for _, column := range slices.Sorted(maps.Keys(r.suggestedTypes)) {
-		more := append(declared, column+" "+r.suggestedTypes[column])
-		if len(declared) == 0 || len(strings.Join(more, ", ")) <= format.MaxSuggestedTypeBytes {
-			declared = more
-		}
-	}
-	r.addTimedNote(note.UnknownFieldsSum, now, "field", latest, "types", strings.Join(declared, ", "))
-}
-
 // takeNotes returns the new notes, and the summaries that are due.
 func (r *lossReporter) takeNotes(now time.Time) (notes []*pb.Note) {
 	r.lock.Lock()
@@ -228,9 +181,6 @@ func (r *lossReporter) takeNotes(now time.Time) (notes []*pb.Note) {
 	}
 	if n := r.nullTimeRecords.takeDueCount(now); n > 0 {
 		r.addTimedNote(note.StreamTimeless, now, "records", note.FormatCount(n, "more record"))
-	}
-	if r.unknownFields.takeDueCount(now) > 0 {
-		r.summarizeUnknownFields(r.unknownFields.latestDetail, now)
 	}
 	if n := r.inputWarnings.takeDueCount(now); n > 0 {
 		r.addTimedNote(note.StreamInput, now, "message", note.FormatCount(n, "more message")+" about the input; the last: "+r.inputWarnings.latestDetail)

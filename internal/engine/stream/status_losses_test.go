@@ -28,24 +28,21 @@ func TestLossReporter_ReportsFirstThenSummarizesEachMinute(t *testing.T) {
 		if second < 100 || second == 250 {
 			s.recordDeadLetter(format.NewBadRecord("f", int64(second), nil, fmt.Sprint("bad value ", second)), now)
 			s.recordLateRecords(2, now)
-			s.recordUnknownField(note.UnknownField.New("field", "u.a", "column", "u", "type", `STRUCT(id BIGINT, "a" DATE)`), now)
 		}
 		if second == 30 {
 			s.recordDeadLetter(format.NewBadRecord("f", 7, nil, "another error"), now)
 			s.recordInputWarning("f was truncated", now)
-			s.recordUnknownField(note.UnknownField.New("field", "u.b", "column", "u", "type", `STRUCT(id BIGINT, "b" DOUBLE)`), now)
 		}
 		for _, n := range s.takeNotes(now) {
-			got = append(got, told(second, &note.Kind{Name: n.Kind}, n.Values["records"], n.Values["type"], n.Values["types"]))
+			got = append(got, told(second, &note.Kind{Name: n.Kind}, n.Values["records"]))
 		}
 	}
-	const both = `STRUCT(id BIGINT, "a" DATE, "b" DOUBLE)`
 	want := []string{
-		told(0, note.StreamDeadLetter), told(0, note.StreamLate, "2 records"), told(0, note.UnknownField, `STRUCT(id BIGINT, "a" DATE)`),
-		told(30, note.StreamDeadLetter), told(30, note.StreamInput), told(30, note.UnknownField, both),
-		told(60, note.StreamDeadLetterSum, "60 more records"), told(60, note.StreamLate, "120 more records"), told(60, note.UnknownFieldsSum, "u "+both),
-		told(120, note.StreamDeadLetterSum, "39 more records"), told(120, note.StreamLate, "78 more records"), told(120, note.UnknownFieldsSum, "u "+both),
-		told(250, note.StreamDeadLetter), told(250, note.StreamLate, "2 records"), told(250, note.UnknownFieldsSum, "u "+both),
+		told(0, note.StreamDeadLetter), told(0, note.StreamLate, "2 records"),
+		told(30, note.StreamDeadLetter), told(30, note.StreamInput),
+		told(60, note.StreamDeadLetterSum, "60 more records"), told(60, note.StreamLate, "120 more records"),
+		told(120, note.StreamDeadLetterSum, "39 more records"), told(120, note.StreamLate, "78 more records"),
+		told(250, note.StreamDeadLetter), told(250, note.StreamLate, "2 records"),
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("got\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
@@ -77,11 +74,10 @@ func TestRawJSONAdvice_OnlyForPythonFunctions(t *testing.T) {
 		job := &workpb.JobContext{}
 		must.OK(t, prototext.Unmarshal(fmt.Appendf(nil, "spec {stages {%s}} plan {%s}", c.stage, c.plan), job))
 		s, now := &newDriver(&workpb.StreamStep{}, job).lossReporter, time.Unix(0, 0)
-		s.recordUnknownField(note.UnknownField.New("field", "a", "column", "a", "type", "BIGINT"), now)
 		s.recordDeadLetter(format.NewBadRecord("f", 0, nil, "9.5 is not a BIGINT (use --types 'n DOUBLE')"), now)
 		s.recordDeadLetter(format.NewBadRecord("f", 9, nil, "division by zero"), now)
 		notes := s.takeNotes(now)
-		for i, want := range []bool{c.want, c.want, false} {
+		for i, want := range []bool{c.want, false} {
 			if strings.Contains(notes[i].GetText(), "json.loads") != want {
 				t.Errorf("%+v: got %q", c, notes[i].GetText())
 			}
@@ -92,11 +88,10 @@ func TestRawJSONAdvice_OnlyForPythonFunctions(t *testing.T) {
 func TestLossReporter_LimitsNotesForManyCauses(t *testing.T) {
 	var s lossReporter
 	for i := range 1000 {
-		name := fmt.Sprint("id", i)
-		s.recordUnknownField(note.UnknownField.New("field", name, "column", name, "type", "BIGINT"), time.Unix(0, 0))
+		s.recordDeadLetter(format.NewBadRecord("f", 0, nil, fmt.Sprintf("use --types 'id%d DOUBLE'", i)), time.Unix(0, 0))
 	}
-	if notes := s.takeNotes(time.Unix(60, 0)); len(notes) != maxReportedLossCauses+1 || len(s.suggestedTypes) != maxReportedLossCauses {
-		t.Errorf("%d notes, and %d types", len(notes), len(s.suggestedTypes))
+	if notes := s.takeNotes(time.Unix(60, 0)); len(notes) != maxReportedLossCauses+1 {
+		t.Errorf("%d notes", len(notes))
 	}
 }
 

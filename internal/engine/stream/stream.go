@@ -51,8 +51,8 @@ type Deps struct {
 	SnapshotTable func(ctx context.Context, a *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error
 	// DataRoots confines access to the tables' files to the worker's data roots. If it is nil, all files are allowed.
 	DataRoots *dataroots.Roots
-	// ReplanForColumns plans the stream again for new input columns, after its messages' schemas have gained fields.
-	ReplanForColumns func(context.Context, []*workpb.Column) (*workpb.StreamStep, error)
+	// ReplanForColumns plans the stream again after its input's columns have grown; see planner.ReplanForNewColumns.
+	ReplanForColumns func(context.Context, []*workpb.Column) (_ *workpb.Plan, distinctKeyTypes []string, _ error)
 	// OpenSource opens the input.
 	OpenSource func(context.Context) (sources.Source, error)
 	// ReadsPipe means that the input can't be read again, so the stream can't recover from a failure.
@@ -137,8 +137,8 @@ func (s *streamStep) Run(ctx context.Context, a *processor.Attempt, in processor
 		return nil
 	}
 
-	// A new driver is needed to fence the sink after a takeover, and to plan the steps for new columns.
-	keepsDriver = !d.isPreparingTakeover() && !d.hasSchemaChanged
+	// A new driver is needed to fence the sink after a takeover.
+	keepsDriver = !d.isPreparingTakeover()
 	if keepsDriver {
 		s.putIdleDriver(d)
 	}
@@ -160,15 +160,41 @@ func (s *streamStep) resumeDriver(ctx context.Context, a *processor.Attempt, ope
 		}
 	}
 
-	if idle := s.takeIdleDriver(); idle != nil {
-		if from != nil && idle.CheckpointID == from.progress.CheckpointID && !a.ReplacesDriver {
-			return idle, nil
-		}
+	idle := s.takeIdleDriver()
+	if idle == nil {
+		return s.startDriver(ctx, a, from, &handover{})
+	}
+	switch isCurrent := from != nil && idle.CheckpointID == from.progress.CheckpointID && !a.ReplacesDriver; {
+	case !isCurrent:
 		if err := idle.close(); err != nil {
 			return nil, err
 		}
+		return s.startDriver(ctx, a, from, &handover{})
+	case idle.hasSchemaChanged:
+		d, err := s.replaceDriver(ctx, a, from, idle)
+		if err != nil {
+			return nil, s.makeFatalIfPipe(ctx, err)
+		}
+		return d, nil
 	}
-	return s.startDriver(ctx, a, from)
+	return idle, nil
+}
+
+// replaceDriver starts the successor of a driver whose columns have changed.
+func (s *streamStep) replaceDriver(ctx context.Context, a *processor.Attempt, from *checkpointReader, old *driver) (*driver, error) {
+	running, err := old.closeForHandover()
+	defer running.close() //nolint:errcheck // these parts are no longer needed
+	if err != nil {
+		return nil, err
+	}
+	hadUserCode := len(running.steps) > 0
+	d, err := s.startDriver(ctx, a, from, running)
+	if err != nil {
+		return nil, err
+	}
+	d.warnedLostVariables = hadUserCode && len(running.steps) == 0
+	d.warnedStalledWindows = old.warnedStalledWindows
+	return d, nil
 }
 
 // makeFatalIfPipe makes an error fatal if the input is a pipe, which a retry can't read again.
@@ -227,8 +253,10 @@ func (s *streamStep) stepFactory(tables *lookupTables) func(*workpb.Step) (proce
 
 // startDriver creates a driver that continues from a checkpoint, or from the start if that is nil. The order matters:
 // the checkpoint is loaded into the steps and the state, the sink's offsets are compared with the checkpoint, and only
-// then is the position known at which to start reading.
-func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from *checkpointReader) (_ *driver, err error) {
+// then is the position known at which to start reading. The driver takes what it can use from running.
+func (s *streamStep) startDriver(
+	ctx context.Context, a *processor.Attempt, from *checkpointReader, running *handover,
+) (_ *driver, err error) {
 	d, err := s.newDriverForCheckpoint(ctx, a, from)
 	if err != nil {
 		return nil, err
@@ -242,7 +270,7 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 		d.isDryRun = true
 		d.watermarks.ExtendIdleForOldData = false
 	}
-	d.pool.holdsFailedRecords = !d.isDryRun && mayRetryDuringOutage(s.plan.GetRows(), s.job.GetSpec())
+	d.pool.holdsFailedRecords = !d.isDryRun && mayRetryDuringOutage(d.plan.GetRows(), s.job.GetSpec())
 	d.checkpointInterval = cmp.Or(s.deps.CheckpointInterval, defaultCheckpointInterval)
 	d.localExecutor.tempDir = s.deps.TempDir
 	defer func() {
@@ -252,15 +280,15 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 	}()
 
 	d.lookupTables.deps = s.deps
-	makeStep := s.stepFactory(d.lookupTables)
+	makeStep := running.steps.reuseOr(s.stepFactory(d.lookupTables))
 	if err = d.open(makeStep); err != nil {
 		return nil, err
 	}
-	d.postDistinctSteps, err = chain.PrepareSteps(s.plan.GetDistinct().GetRows(), makeStep)
+	d.postDistinctSteps, err = chain.PrepareSteps(d.plan.GetDistinct().GetRows(), makeStep)
 	if err != nil {
 		return nil, err
 	}
-	d.mergeSteps, err = chain.PrepareSteps(s.plan.GetMerge(), makeStep)
+	d.mergeSteps, err = chain.PrepareSteps(d.plan.GetMerge(), makeStep)
 	if err != nil {
 		return nil, err
 	}
@@ -270,12 +298,12 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 	if err = d.openStatefulFunc(makeStep, memory); err != nil {
 		return nil, err
 	}
-	if len(s.plan.GetKept()) > 0 {
+	if len(d.plan.GetKept()) > 0 {
 		options := duckdb.Options{TempDir: s.deps.TempDir}
 		options.Settings = duckdb.Settings{
 			Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: s.deps.MaxSpillBytes, TimeZone: a.TimeZone,
 		}
-		d.state, err = newQueryState(ctx, s.plan, options)
+		d.state, err = newQueryState(ctx, d.plan, options)
 		if err != nil {
 			return nil, err
 		}
@@ -296,12 +324,18 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 		return nil, err
 	}
 
-	input, err := s.deps.OpenSource(ctx)
-	if err != nil {
-		return nil, err
+	if reader, isRunning := running.takeReader(); isRunning {
+		d.inputReader = reader
+	} else {
+		input, err := s.deps.OpenSource(ctx)
+		if err != nil {
+			return nil, err
+		}
+		d.startReading(input)
 	}
+	d.readStartedAt = time.Now()
+	d.pool.dialect = d.dialect
 	d.acceptExecutors(s.deps.AcceptExecutor)
-	d.startReading(input)
 	return d, nil
 }
 

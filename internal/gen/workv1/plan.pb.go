@@ -1551,13 +1551,16 @@ type Column struct {
 	Form *Form `protobuf:"bytes,22,opt,name=form,proto3" json:"form,omitempty"`
 	// The type comes from a registry's schemas, so a later schema may widen it.
 	OfSchema bool `protobuf:"varint,430,opt,name=of_schema,json=ofSchema,proto3" json:"of_schema,omitempty"`
-	// In a bookmark, the type that the values of all runs have shown, with "NULL" for each nested field
+	// In a bookmark or a stream, the type that the values so far have shown, with "NULL" for each field
 	// that never had a value. Empty if it equals `type`.
 	ShownType string `protobuf:"bytes,431,opt,name=shown_type,json=shownType,proto3" json:"shown_type,omitempty"`
 	// A time with digits beyond microseconds doesn't fit the guessed type. Otherwise, these digits are dropped with a note.
 	RefusesNanoseconds bool `protobuf:"varint,437,opt,name=refuses_nanoseconds,json=refusesNanoseconds,proto3" json:"refuses_nanoseconds,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The type that the column had before a stream first widened it, if it has. The keys of a DISTINCT
+	// are still encoded in this type.
+	InitialType   string `protobuf:"bytes,438,opt,name=initial_type,json=initialType,proto3" json:"initial_type,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Column) Reset() {
@@ -1721,6 +1724,13 @@ func (x *Column) GetRefusesNanoseconds() bool {
 		return x.RefusesNanoseconds
 	}
 	return false
+}
+
+func (x *Column) GetInitialType() string {
+	if x != nil {
+		return x.InitialType
+	}
+	return ""
 }
 
 // Form is the part of an Arrow field that DuckDB's types lack.
@@ -6872,7 +6882,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04unit\x18\x05 \x01(\x0e2\x16.millrace.work.v1.UnitR\x04unit\x12\x16\n" +
 	"\x06layout\x18\x06 \x01(\fR\x06layout\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\x8c\x05\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xb0\x05\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x1b\n" +
@@ -6896,7 +6906,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\tof_schema\x18\xae\x03 \x01(\bR\bofSchema\x12\x1e\n" +
 	"\n" +
 	"shown_type\x18\xaf\x03 \x01(\tR\tshownType\x120\n" +
-	"\x13refuses_nanoseconds\x18\xb5\x03 \x01(\bR\x12refusesNanosecondsB\t\n" +
+	"\x13refuses_nanoseconds\x18\xb5\x03 \x01(\bR\x12refusesNanoseconds\x12\"\n" +
+	"\finitial_type\x18\xb6\x03 \x01(\tR\vinitialTypeB\t\n" +
 	"\a_memberB\x0e\n" +
 	"\f_time_format\"\xfd\x01\n" +
 	"\x04Form\x12\x12\n" +

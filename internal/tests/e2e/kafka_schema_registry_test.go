@@ -199,15 +199,16 @@ func testSchemaGainsField(w *registryEnv) {
 	ours.kill()
 	ours = start("ours")
 	const alter = `ALTER TABLE "public"."theirs" ADD COLUMN IF NOT EXISTS "coupon" text`
-	c.waitForLog(theirs, textOfNote(note.TableLacksColumn, "table", "public.theirs", "statement", alter))
-	has(theirs, "theirs", 2100)
+	c.waitForLog(theirs, alter)
+	c.eventually("the stream has stopped before the new field", theirs.HasExited)
 	db.query(alter)
+	theirs = start("theirs")
 	send(2, 1<<40, 1<<40+900)
 	has(ours, "ours", 3000)
 	has(theirs, "theirs", 3000)
 	const counts = "SELECT count(*), count(DISTINCT id), count(coupon), count(*) FILTER (WHERE coupon = 'c' || id) FROM "
 	db.wantRows(counts+"ours", "3000|3000|1800|1800")
-	db.wantRows(counts+"theirs", "3000|3000|900|900")
+	db.wantRows(counts+"theirs", "3000|3000|1800|1800")
 	for _, p := range []*process{ours, theirs} {
 		c.signal(p.cmd, syscall.SIGINT)
 		c.eventually("the stream has stopped", p.HasExited)

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"os"
-	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -10,46 +9,6 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/note"
 )
-
-// advisedTypes returns the --types values that a text recommends, joined into one flag value.
-func advisedTypes(text string) string {
-	var types []string
-	for _, found := range regexp.MustCompile(`--types '([^']*)'`).FindAllStringSubmatch(text, -1) {
-		types = append(types, found[1])
-	}
-	return strings.Join(types, ", ")
-}
-
-// The stream reports each field that it doesn't know but that the query would have read, and recommends types.
-// With these types, the stream gives the same result as an ordinary job.
-func TestStream_RecommendsTypesForUnknownFields(t *testing.T) {
-	t.Parallel()
-	needSQL(t)
-	const first = `{"id":1,"u":{"a":1},"l":[{"x":1}]}` + "\n"
-	const later = `{"id":2,"new one":null}` + "\n" + `{"id":3,"new one":1.5,"u":{"a":2,"b":"2026-01-01"},"l":[{"x":1,"y":true}]}` + "\n"
-	for _, test := range []struct{ format, query, advice string }{
-		{"json", "FROM input", `"new one" DOUBLE, u STRUCT(a BIGINT, "b" DATE), l STRUCT(x BIGINT, "y" BOOLEAN)[]`},
-		{"json", "SELECT id, u.a FROM input", ""},
-		{"json", "SELECT u, count(*) AS n FROM input GROUP BY u ORDER BY u", `u STRUCT(a BIGINT, "b" DATE)`},
-		{"csv", "FROM input", "more VARCHAR"},
-		{"csv", "SELECT id FROM input", ""},
-	} {
-		t.Run(test.format+" "+test.query, func(t *testing.T) {
-			w := newParallelEnv(t, map[string]string{"a.json": first, "b.json": later, "a.csv": "id,n\n1,2\n", "b.csv": "id,n,more\n3,4,x\n"})
-			job := []string{"run", "-q", "--sql", test.query, "a." + test.format, "b." + test.format}
-			stream := append(slices.Clone(job), "--follow", "--dry-run")
-			got := w.run(stream...)
-			if advice := advisedTypes(got.stderr); got.status != 0 || advice != test.advice {
-				t.Fatalf("want the advice %q: %+v", test.advice, got)
-			} else if advice != "" {
-				got = w.run(append(stream, "--types", advice)...)
-			}
-			if want := w.run(append(job, "--union-by-name")...); got.stdout != want.stdout || advisedTypes(got.stderr) != "" {
-				t.Errorf("got %+v, want %+v", got, want)
-			}
-		})
-	}
-}
 
 // A function gets no number as text, although its column was empty in the first file.
 func TestStream_FunctionReceivesNoNumberAsText(t *testing.T) {
@@ -59,25 +18,6 @@ func TestStream_FunctionReceivesNoNumberAsText(t *testing.T) {
 	w := newParallelEnv(t, map[string]string{"a.json": `{"n":null}` + "\n", "b.json": `{"n":5}` + "\n", "f.py": "def f(record): return record\n"})
 	got := w.run("run", "-q", "--follow", "--dry-run", "--python", "f.py:f", "a.json", "b.json")
 	w.wantSuccess(got, `{"n":null}`+"\n"+`{"n":5}`+"\n")
-}
-
-// A list or a field that was empty in the first records is text. The stream says so when a number arrives.
-func TestStream_ReportsNumbersReadAsText(t *testing.T) {
-	needSQL(t)
-	w := newParallelEnv(t, map[string]string{
-		"a.json": `{"l":[],"u":{"n":null},"s":"a"}` + "\n",
-		"b.json": `{"l":[],"u":{"n":null},"s":"b"}` + "\n" + `{"l":[1],"u":{"n":2},"s":null}` + "\n",
-	})
-	stream := []string{"run", "-q", "--follow", "--dry-run", "--output-format", "json", "FROM input", "a.json", "b.json"}
-	got := w.run(stream...)
-	advice := advisedTypes(got.stderr)
-	if advice != "l JSON[], u STRUCT(n JSON)" {
-		t.Fatalf("%+v", got)
-	}
-	got = w.run(append(stream, "--types", advice)...)
-	if !strings.Contains(got.stdout, `{"l":[1],"u":{"n":2},"s":null}`) || advisedTypes(got.stderr) != "" {
-		t.Errorf("%+v", got)
-	}
 }
 
 // waitForLines waits until a file has the wanted number of lines, and fails if it has more.
@@ -103,11 +43,9 @@ func TestStream_ReportsDroppedDataWhenQuiet(t *testing.T) {
 	p := s.spawn("sh", append([]string{"-c", `exec "$0" "$@" > out.csv`, millraceBinary}, args...)...)
 	s.waitForLines("out.csv", 2)
 	s.runShell(`echo '{"ts":"2026-01-01 00:00:01","n":1}
-{"ts":"2026-01-01 01:00:01","n":9.99}
-{"ts":"2026-01-01 01:00:02","n":1,"u":{"a":1,"b":2}}' >> in.json`)
+{"ts":"2026-01-01 01:00:01","n":"many"}' >> in.json`)
 	s.waitForLog(p, "dropped 1 record that came too late")
-	s.waitForLog(p, "sent a record to the dead letters", "--types 'n DOUBLE'")
-	s.waitForLog(p, "the field u.b")
+	s.waitForLog(p, "sent a record to the dead letters", "--types 'n VARCHAR'")
 	s.waitForLines("dead.json", 1)
 	s.stop(p, syscall.SIGKILL)
 
@@ -139,11 +77,7 @@ func TestStream_ResumeKeepsCSVColumns(t *testing.T) {
 	s := newNumberStream(t)
 	s.runForOneRecord(syscall.SIGINT, "FROM input")
 	s.runShell("rm p/in/a.csv; printf 'extra,n\\nx,2\\n' > p/in/b.csv")
-	s.records++
-	p := s.spawn(millraceBinary, s.runArgs("FROM input")...)
-	s.awaitCaughtUp()
-	s.waitForLog(p, "--types 'extra VARCHAR'")
-	s.stop(p, syscall.SIGINT)
+	s.wantFailure(s.run(s.runArgs("FROM input")...), "--types 'extra VARCHAR'")
 }
 
 const countNumbers = "SELECT count(*) AS n FROM input"
@@ -256,4 +190,32 @@ async def f(record):
 	run("4")
 	s.runShell("rm down")
 	run("3")
+}
+
+// The first file is deleted, so the new job gets the total only from the state, whose type has widened.
+func TestStream_UpdateKeepsGrownColumns(t *testing.T) {
+	needSQL(t)
+	w := newParallelEnv(t, map[string]string{"in/a.json": `{"n":1}` + "\n"})
+	c := w.newCluster(1)
+	for name, latency := range map[string]string{"old.yaml": "200ms", "new.yaml": "300ms"} {
+		w.write(name, "source: {files: [in]}\nfollow: {latency: "+latency+"}\nstages: [{sql: SELECT sum(n) AS n FROM input}]\n"+
+			"sink: {format: csv, files: {folder: out, every: 1s}}")
+	}
+	awaitTotal := func(total string) {
+		c.eventually("the total is "+total, func() bool { return slices.Contains(w.readPartWords("out"), total) })
+	}
+	old := c.submitAsync("old.yaml")
+	awaitTotal("1")
+	w.runShell(`echo '{"n":0.5}' >> in/a.json`)
+	awaitTotal("1.5")
+
+	w.runShell(`echo '{"n":2}' > in/b.json`)
+	awaitTotal("3.5")
+	w.runShell("rm in/a.json")
+	if next := c.run("update", old, "new.yaml"); next.status != 0 {
+		t.Fatalf("update: %+v", next)
+	}
+	c.awaitJobEnd(old, "cancelled")
+	w.runShell(`echo '{"n":0.25}' >> in/b.json`)
+	awaitTotal("3.75")
 }

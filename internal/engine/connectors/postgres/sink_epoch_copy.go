@@ -39,9 +39,9 @@ type epochCopier struct {
 }
 
 // ensureOutputTable reads the table's definition, and creates the table if it is missing. It does nothing if the
-// definition was read before and has all of the result's columns.
+// definition was read before.
 func (t *TableSink) ensureOutputTable(ctx context.Context, result []column) error {
-	if t.existingColumns != nil && len(t.columnsMissingFromTable) == 0 {
+	if t.existingColumns != nil {
 		return nil
 	}
 
@@ -55,7 +55,7 @@ func (t *TableSink) ensureOutputTable(ctx context.Context, result []column) erro
 		}
 	}
 
-	mapping, err := t.mapResultColumns(t.writableColumns(result), existing)
+	mapping, err := t.mapResultColumns(result, existing)
 	if err != nil {
 		return err
 	}
@@ -101,8 +101,6 @@ func (c *epochCopier) writeBatches(ctx context.Context, note func(*pb.Note)) (er
 	if err := c.ensureOutputTable(ctx, columnsFromSchema(schema)); err != nil {
 		return err
 	}
-	release := c.dropColumnsNotInTable()
-	defer release()
 
 	c.buffer, err = c.newCopyBuffer(c.batches[0].Schema(), c.existingColumns, note)
 	if err != nil {

@@ -8,17 +8,14 @@ import (
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/array"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
 )
 
-// The schemas of a stream's input may gain fields, or widen their types, while the stream runs. If Millrace has created
-// the output table, the sink alters it to match. Otherwise it leaves the new fields out and shows the user the ALTER
-// TABLE statement, so that a producer's change doesn't stop the stream.
+// A stream's columns may grow while it runs. If Millrace has created the output table, the sink alters it to match.
+// Otherwise the stream can't add a column, and its error shows the ALTER TABLE statement.
 
 // createdByMillraceComment is the comment that a job sets on a table that it creates. A stream alters only tables with
 // this comment.
@@ -26,9 +23,8 @@ const createdByMillraceComment = "Created by Millrace"
 
 // schemaEvolutionState holds the state that a stream needs to add columns to its table when its schemas gain fields.
 type schemaEvolutionState struct {
-	schemaFieldNames        []string       // the names of all fields in the stream's schemas
-	notifyUser              func(*pb.Note) // shows a note at once
-	columnsMissingFromTable []column       // the result's columns that the table lacks
+	schemaFieldNames []string       // the names of all fields in the stream's schemas
+	notifyUser       func(*pb.Note) // shows a note at once
 }
 
 // OnSchemas implements sink.SchemaEvolver.
@@ -37,11 +33,9 @@ func (t *TableSink) OnSchemas(fields []string, notify func(*pb.Note)) {
 	t.notifyUser = notify
 }
 
-// evolveTableSchema adds the result's new columns to an existing table, and widens columns that are too narrow for a
-// newer schema. If the table may not be altered, it leaves the new schema fields out, and tells the user to add them.
-// It returns the table's columns.
+// evolveTableSchema adds the result's new columns to an existing table, and widens columns that are too narrow, if the
+// table may be altered. It returns the table's columns.
 func (t *TableSink) evolveTableSchema(ctx context.Context, result, existing []column) ([]column, error) {
-	var lacking []column // the schemas' fields that have no column
 	var adds, widens []string
 	// A result that shares no column with the table was probably meant for another table, so don't add its columns.
 	isOtherResult := len(findMissingColumns(result, existing)) == len(result)
@@ -57,12 +51,7 @@ func (t *TableSink) evolveTableSchema(ctx context.Context, result, existing []co
 			return nil, err
 		case at < 0:
 			adds = append(adds, c.addColumnClause())
-			if isField {
-				lacking = append(lacking, c)
-			}
-		// Try to widen the column even if no schema field has its name, because a query may have renamed the
-		// field.
-		case len(t.schemaFieldNames) > 0:
+		default:
 			if wider := widenNumericType(existing[at].Type, c.Type); wider != existing[at].Type {
 				widens = append(widens, fmt.Sprintf("ALTER COLUMN %s TYPE %s", quoteIdentifier(existing[at].Name), wider))
 			}
@@ -78,17 +67,42 @@ func (t *TableSink) evolveTableSchema(ctx context.Context, result, existing []co
 			return nil, err
 		}
 	}
-	if altered {
-		t.columnsMissingFromTable = nil
-		return t.queryColumns(ctx, t.quotedTableName())
+	if !altered {
+		return existing, nil
+	}
+	return t.queryColumns(ctx, t.quotedTableName())
+}
+
+// CheckChangedColumns implements sink.SchemaEvolver.
+func (t *TableSink) CheckChangedColumns(ctx context.Context, changed *arrow.Schema) (obstacle string, _ error) {
+	existing, err := t.queryColumns(ctx, t.quotedTableName())
+	if err != nil || len(existing) == 0 {
+		return "", err
+	}
+	isOwn, err := t.isCreatedByMillrace(ctx)
+	if err != nil {
+		return "", err
 	}
 
-	// Warn when the set of omitted fields changes. If all columns are missing, the write fails instead.
-	if len(lacking) > 0 && len(lacking) < len(result) && !slices.Equal(lacking, t.columnsMissingFromTable) {
-		t.notifyUser(note.TableLacksColumn.New("table", t.spec.GetTable(), "statement", t.alterTableSQL(adds)))
+	for _, c := range columnsFromSchema(changed) {
+		at := slices.IndexFunc(existing, func(own column) bool { return sqlname.Equal(own.Name, c.Name) })
+		switch {
+		case at < 0 && !isOwn:
+			return fmt.Sprintf("the table lacks a column, which %s adds", t.alterTableSQL([]string{c.addColumnClause()})), nil
+		case at >= 0 && !isOwn && isIntegerType(existing[at].Type) && c.Type == "double precision":
+			change := "ALTER COLUMN " + quoteIdentifier(existing[at].Name) + " TYPE numeric"
+			return fmt.Sprintf("the table's column would round the value, which %s prevents", t.alterTableSQL([]string{change})), nil
+		// The column is text only because it had no values when the table was created.
+		case at >= 0 && isOwn && existing[at].Type == "text" && c.Type != "text":
+			change := fmt.Sprintf("ALTER COLUMN %s TYPE %s USING %[1]s::%[2]s", quoteIdentifier(existing[at].Name), c.Type)
+			return fmt.Sprintf("the table's column is text, which %s changes", t.alterTableSQL([]string{change})), nil
+		}
 	}
-	t.columnsMissingFromTable = lacking
-	return existing, nil
+	return "", nil
+}
+
+func (t *TableSink) isCreatedByMillrace(ctx context.Context) (bool, error) {
+	return t.queryExists(ctx, "WHERE obj_description(to_regclass($1), 'pg_class') = $2", t.quotedTableName(), createdByMillraceComment)
 }
 
 // addColumnClause returns the ALTER TABLE clause that adds a column. If the column's type isn't known yet, the clause
@@ -114,7 +128,7 @@ func (t *TableSink) tryAlterTable(ctx context.Context, changes []string) (altere
 	if len(changes) == 0 {
 		return false, nil
 	}
-	isOwn, err := t.queryExists(ctx, "WHERE obj_description(to_regclass($1), 'pg_class') = $2", t.quotedTableName(), createdByMillraceComment)
+	isOwn, err := t.isCreatedByMillrace(ctx)
 	if !isOwn {
 		return false, err
 	}
@@ -138,40 +152,4 @@ func widenNumericType(column, result string) string {
 		return "numeric"
 	}
 	return column
-}
-
-// writableColumns returns the result's columns that will be written, leaving out the columns that the table lacks. If
-// that would leave no column, the job is probably mistaken, so it returns all columns and lets the write fail.
-func (s *schemaEvolutionState) writableColumns(result []column) []column {
-	if len(s.columnsMissingFromTable) == len(result) {
-		return result
-	}
-	return slices.DeleteFunc(slices.Clone(result), func(c column) bool { return slices.Contains(s.columnsMissingFromTable, c) })
-}
-
-// dropColumnsNotInTable removes the columns that the table lacks from c.batches. The caller must call release when it
-// no longer needs the batches.
-func (c *epochCopier) dropColumnsNotInTable() (release func()) {
-	if len(c.columnsMissingFromTable) == 0 {
-		return func() {}
-	}
-
-	var narrow []arrow.RecordBatch
-	for _, batch := range c.batches {
-		var fields []arrow.Field
-		var values []arrow.Array
-		for i, own := range columnsFromSchema(batch.Schema()) {
-			if !slices.Contains(c.columnsMissingFromTable, own) {
-				fields = append(fields, batch.Schema().Field(i))
-				values = append(values, batch.Column(i))
-			}
-		}
-		narrow = append(narrow, array.NewRecordBatch(arrow.NewSchema(fields, nil), values, batch.NumRows()))
-	}
-	c.batches = narrow
-	return func() {
-		for _, batch := range narrow {
-			batch.Release()
-		}
-	}
 }

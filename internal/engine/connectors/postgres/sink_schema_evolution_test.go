@@ -30,3 +30,22 @@ func testWidensPromotedFields(t *testing.T, to *TableSink) {
 		t.Errorf("got %s", got)
 	}
 }
+
+func testChecksChangedColumns(t *testing.T, to *TableSink) {
+	queryStrings(t, to, "CREATE TABLE t (amount bigint, empty text)")
+	wantObstacle := func(name string, typ arrow.DataType, want string) {
+		t.Helper()
+		got := must.Get(to.CheckChangedColumns(t.Context(), arrow.NewSchema([]arrow.Field{{Name: name, Type: typ}}, nil)))
+		if !strings.Contains(got, want) || want == "" && got != "" {
+			t.Errorf("%s: got %q, want %q", name, got, want)
+		}
+	}
+	wantObstacle("coupon", arrow.BinaryTypes.String, `ADD COLUMN IF NOT EXISTS "coupon" text`)
+	wantObstacle("amount", arrow.PrimitiveTypes.Float64, `ALTER COLUMN "amount" TYPE numeric`)
+	wantObstacle("empty", arrow.PrimitiveTypes.Int64, "")
+
+	queryStrings(t, to, "COMMENT ON TABLE t IS '"+createdByMillraceComment+"'")
+	wantObstacle("coupon", arrow.BinaryTypes.String, "")
+	wantObstacle("amount", arrow.PrimitiveTypes.Float64, "")
+	wantObstacle("empty", arrow.PrimitiveTypes.Int64, `ALTER COLUMN "empty" TYPE bigint`)
+}

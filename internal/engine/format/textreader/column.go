@@ -52,6 +52,7 @@ type columnBuilder struct {
 	children         []*columnBuilder
 	versionSpellings *versionSpellings // nil unless Column.SampledVersionNumbers is set
 
+	awaitsType      bool // a stream has had only NULLs here, so any other value is refused
 	hasDroppedNanos bool // a time in this batch had digits beyond microseconds
 
 	rowCount int
@@ -197,7 +198,8 @@ func (b *columnBuilder) appendValue(text []byte) bool {
 	case kindText, kindJSON:
 		// A column that is VARCHAR only for lack of sampled values refuses numbers, so that its type can be widened.
 		// For JSON, the caller makes this check, because it can tell numbers from strings.
-		if !utf8.Valid(text) || b.column.IsEmptyInSample && b.options.Format != JSON && b.widerTypeFor(text) != "" {
+		needsType := b.awaitsType || b.column.IsEmptyInSample && b.options.Format != JSON && b.widerTypeFor(text) != ""
+		if needsType || !utf8.Valid(text) {
 			return false
 		}
 		b.data = append(b.data, text...)

@@ -125,7 +125,7 @@ func (d *Dialect) isNull(value []byte) bool {
 func (c *csvColumnCells) appendFastPath(b *columnBuilder, row int) int {
 	plainNumbers := c.DecimalMark|c.ThousandsSeparator == 0
 	switch {
-	case len(c.NullValues) > 0 || b.column.IsEmptyInSample:
+	case len(c.NullValues) > 0 || b.column.IsEmptyInSample || b.awaitsType:
 		return row
 	case b.kind == kindText:
 		return c.appendTexts(b, row)

@@ -54,7 +54,7 @@ type Column struct {
 	// column is refused, because queries would compare it as text. So is a date in CSV, unless it is in ISO 8601.
 	IsEmptyInSample bool
 	// TypeWithNullLeaves is set if the sample had no values for some nested fields, which are therefore VARCHAR in
-	// Type. It is the same type with NullOnlyType for those fields.
+	// Type. It is the same type with NullOnlyType for those fields. A stream's decoder refuses any value for them.
 	TypeWithNullLeaves string
 	// RejectUnknownFields makes a record bad if a JSON object in this column has a field that is not in the column's
 	// STRUCT type.
@@ -86,9 +86,9 @@ type DecoderOptions struct {
 	FieldNames []string
 	// RejectUnknownFields makes a JSON object bad if it has a field that is not in FieldNames.
 	RejectUnknownFields bool
-	// WarnUnknownFields overrides RejectUnknownFields: a record with unknown fields is kept, and Batch.IgnoredFields
-	// lists these fields.
-	WarnUnknownFields bool
+	// IsStream means that the columns may grow; see GrowJSONType. A record that they can't hold exactly is then always
+	// bad, so that the stream notices it. However, an unknown field whose value is null is the same as a missing field.
+	IsStream bool
 	// AllowNonObjects means that a JSON record may be any JSON value, not only an object. Without it, that holds only
 	// if a column has the source SourceRecord.
 	AllowNonObjects bool
@@ -134,6 +134,8 @@ type TypeMismatch struct {
 	// column's type could parse the value but would change it, as with 007. If the value needs text for any other
 	// reason, WiderType is empty.
 	WiderType string
+	// IsFirstValue means that a stream has so far had only NULLs for this column or field, so it has no type yet.
+	IsFirstValue bool
 }
 
 // TypeMismatches lists the values of one record that don't fit their types. It is never empty.
@@ -144,12 +146,17 @@ func (m TypeMismatches) Error() string {
 	if !utf8.ValidString(m[0].Value) {
 		return fmt.Sprintf("the column %q has invalid UTF-8", m[0].Column.Name)
 	}
+	if m[0].IsFirstValue {
+		return fmt.Sprintf("the column %q has %.60q where earlier records have no value", m[0].Column.Name, m[0].Value)
+	}
 	return fmt.Sprintf("the column %q has %.60q, which doesn't fit the type %.60s", m[0].Column.Name, m[0].Value, m[0].ExpectedType)
 }
 
 // newTypeMismatch describes a value that appendValue has refused.
 func (b *columnBuilder) newTypeMismatch(value []byte) TypeMismatch {
-	return TypeMismatch{Column: b.column, ExpectedType: b.sqlType, Value: string(value), WiderType: b.widerTypeFor(value)}
+	return TypeMismatch{
+		Column: b.column, ExpectedType: b.sqlType, Value: string(value), WiderType: b.widerTypeFor(value), IsFirstValue: b.awaitsType,
+	}
 }
 
 // Batch is a record batch that also records the file and offset of each row. It lists the bad records that were
@@ -163,8 +170,6 @@ type Batch struct {
 	// DroppedSurplusFields is true if a lenient dialect dropped a record's surplus fields, and at least one of them had
 	// a value.
 	DroppedSurplusFields bool
-	// IgnoredFields lists the unknown JSON fields that the decoder saw for the first time in this batch.
-	IgnoredFields []IgnoredField
 
 	rowOffsets  []int64
 	fileRanges  []fileRowRange
@@ -232,6 +237,9 @@ func NewDecoder(o DecoderOptions) *Decoder {
 			options = &DecoderOptions{Dialect: Dialect{Format: JSON}}
 		}
 		b := newColumnBuilder(c.Name, c.Type, c, options)
+		if o.IsStream {
+			b.markUntypedLeaves(c.TypeWithNullLeaves)
+		}
 		d.builders = append(d.builders, b)
 		fields[i] = b.field
 		valuesPerRow += b.valuesPerNull()
@@ -334,7 +342,6 @@ func (d *Decoder) TakeBatch() *Batch {
 		defer columns[i].Release()
 	}
 
-	batch.IgnoredFields = d.json.takeIgnoredFields()
 	batch.RecordBatch = array.NewRecordBatch(d.schema, columns, int64(rows))
 	d.batch = Batch{rowOffsets: arrow.Int64Traits.CastFromBytes(batch.offsetsPool.getBuffer(8 * rows)), offsetsPool: batch.offsetsPool}
 	return &batch

@@ -395,7 +395,7 @@ func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
 		return "VARCHAR"
 	// An integer that a DOUBLE would round, in a column that already has fractions.
 	case b.kind == kindFloat && b.column.IsTypeInferred && ok && n.isInteger && types&typeDouble == 0:
-		return widestDecimalType
+		return WidestDecimalType
 	case b.kind != kindInteger: // the remaining cases widen only integer columns
 	case n.hasUnsignedIntExponent && b.column.IsTypeInferred && b.options.Format != JSON: // 1e5 may be a code
 		return "VARCHAR"
@@ -406,9 +406,9 @@ func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
 	case fraction && types&typeDouble != 0 && !b.hasIntegersBeyondDouble():
 		return "DOUBLE"
 	case fraction && ok:
-		// These are the scale and the precision of widestDecimalType.
+		// These are the scale and the precision of WidestDecimalType.
 		if digits, exact := n.scaledMagnitude(18); exact && digits.FitsInPrecision(38) {
-			return widestDecimalType
+			return WidestDecimalType
 		}
 	}
 	return ""

@@ -7,18 +7,18 @@ import (
 	"github.com/millrace/millrace/internal/base/sqltype"
 )
 
-// widestDecimalType is the type for a column that mixes fractional numbers with integers that a DOUBLE can't hold
+// WidestDecimalType is the type for a column that mixes fractional numbers with integers that a DOUBLE can't hold
 // exactly.
-const widestDecimalType = "DECIMAL(38,18)"
+const WidestDecimalType = "DECIMAL(38,18)"
 
 // wideningOrder lists the guessed types that can be widened to each other, in order of preference.
-var wideningOrder = []string{"BIGINT", "UBIGINT", "HUGEINT", "DOUBLE", widestDecimalType, "DATE", "TIMESTAMP"}
+var wideningOrder = []string{"BIGINT", "UBIGINT", "HUGEINT", "DOUBLE", WidestDecimalType, "DATE", "TIMESTAMP"}
 
 // mayWiden reports whether a guessed type may be widened to another. If the other type doesn't hold every value,
 // the reader checks each one. An integer column is wider than BIGINT only because it has values that a DOUBLE would
 // round.
 func mayWiden(from, to string) bool {
-	isWorthChecking := to == widestDecimalType || to == "TIMESTAMP" || from == "BIGINT" && to == "DOUBLE"
+	isWorthChecking := to == WidestDecimalType || to == "TIMESTAMP" || from == "BIGINT" && to == "DOUBLE"
 	fit := sqltype.CastCompatibility(to, from)
 	return slices.Contains(wideningOrder, from) && (fit == sqltype.AlwaysFits || fit == sqltype.SomeValuesFit && isWorthChecking)
 }

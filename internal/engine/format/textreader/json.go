@@ -34,9 +34,6 @@ type jsonState struct {
 	estimatedBatchBytes int            // the approximate size of the batch, in bytes
 	lineTemplate        jsonLineTemplate
 
-	ignoredFields        []IgnoredField // the unknown fields so far
-	reportedIgnoredCount int            // how many entries of ignoredFields were reported with earlier batches
-
 	// The following fields describe the current record.
 	mismatches       TypeMismatches
 	mismatchBytes    int
@@ -44,9 +41,9 @@ type jsonState struct {
 	lastWiderType    string
 	paddedNullCount  int
 	scratch          []byte
-	// hasUntypedUnknownField is true if an unknown field has not yet had a value that shows its type. The decoder then
-	// doesn't learn a jsonLineTemplate, because that fast path would skip the field's later values.
-	hasUntypedUnknownField bool
+	// hasUnknownNullField is true if a stream's record has an unknown field that is null. The decoder then doesn't learn
+	// a jsonLineTemplate, because that fast path would skip the field's later values.
+	hasUnknownNullField bool
 }
 
 // buildNodes builds the jsonNodes that route each part of a JSON record to its column.
@@ -64,7 +61,7 @@ func (s *jsonState) buildNodes(d *Decoder) {
 	// Records must be objects if a column reads a field, or if no column or option allows other values.
 	if fields != nil || s.wholeRecordNodes == nil && !d.options.AllowNonObjects {
 		s.rootObject = newJSONKeyRouter(fields, d.options.FieldNames, d.options.RejectUnknownFields && !d.options.AllowNonObjects)
-		s.rootObject.warnsOnUnknownKeys = s.rootObject.rejectsUnknownKeys && d.options.WarnUnknownFields
+		s.rootObject.allowsUnknownNulls = d.options.IsStream
 	}
 }
 
@@ -118,12 +115,12 @@ func (d *Decoder) addJSON(block Block) (used int) {
 // the current record.
 func (s *jsonState) shouldLearnTemplate() bool {
 	onlyFields := s.rootObject != nil && s.wholeRecordNodes == nil
-	return len(s.lineTemplate.segments) == 0 && s.lineTemplate.hasGoodMatchRate() && onlyFields && !s.hasUntypedUnknownField
+	return len(s.lineTemplate.segments) == 0 && s.lineTemplate.hasGoodMatchRate() && onlyFields && !s.hasUnknownNullField
 }
 
 // beginRecord starts a record at the given offset.
 func (s *jsonState) beginRecord(at int) {
-	s.hasUntypedUnknownField = false
+	s.hasUnknownNullField = false
 	s.recordStart = at
 	s.depth = 0
 	s.err = nil

@@ -43,10 +43,8 @@ type jsonKeyRouter struct {
 	fieldNodes         []*jsonNode
 	nodesByKey         map[string]*jsonNode // by key; nil for a field that is known but not wanted
 	rejectsUnknownKeys bool
+	allowsUnknownNulls bool      // an unknown key is rejected only if its value is not null
 	structNode         *jsonNode // the node of the STRUCT; nil for a top-level record
-
-	warnsOnUnknownKeys  bool            // see DecoderOptions.WarnUnknownFields
-	reportedUnknownKeys map[string]bool // the unknown keys that were already reported
 
 	keyPrefixCache      map[string]*jsonKeyPrefix // by their text
 	keyPrefixCacheBytes int                       // the approximate size of keyPrefixCache
@@ -60,13 +58,13 @@ const maxKeyPrefixCacheBytes = 256 << 10
 // space. Most objects have the same sequence of these texts as the previous object. So one comparison with the
 // predicted text usually replaces parsing the key and looking it up.
 type jsonKeyPrefix struct {
-	text                 string
-	packedText           [2]uint64      // the text, if it has at most 16 bytes
-	packedTextMasks      [2]uint64      // bit masks that cover the used bytes of packedText
-	predictedNext        *jsonKeyPrefix // the prefix that followed this one last time
-	valueNode            *jsonNode      // nil if the value is not wanted
-	differsInCase        bool           // the key matches the node's key only if case is ignored
-	unreportedUnknownKey *string        // an unknown key that is not reported yet; otherwise nil
+	text            string
+	packedText      [2]uint64      // the text, if it has at most 16 bytes
+	packedTextMasks [2]uint64      // bit masks that cover the used bytes of packedText
+	predictedNext   *jsonKeyPrefix // the prefix that followed this one last time
+	valueNode       *jsonNode      // nil if the value is not wanted
+	differsInCase   bool           // the key matches the node's key only if case is ignored
+	errUnlessNull   error          // set for an unknown key that may only be null
 }
 
 func (k *jsonKeyPrefix) setText(text []byte) {
@@ -133,8 +131,8 @@ func (s *jsonState) appendObject(router *jsonKeyRouter, at, row int) int {
 		}
 
 		switch {
-		case prefix.valueNode == nil && prefix.unreportedUnknownKey != nil:
-			at = s.skipAndRecordUnknownField(router, prefix, at)
+		case prefix.valueNode == nil && prefix.errUnlessNull != nil:
+			at = s.skipUnknownNull(prefix, at)
 		case prefix.valueNode == nil:
 			at = s.skipValue(at)
 		// Defer this value, because the exact key may still follow and takes precedence.
@@ -247,13 +245,25 @@ func (r *jsonKeyRouter) resolveKey(written []byte) (*jsonKeyPrefix, error) {
 		}
 	}
 
-	switch {
-	case r.warnsOnUnknownKeys:
-		return &jsonKeyPrefix{unreportedUnknownKey: new(string(key))}, nil
-	case r.rejectsUnknownKeys && r.structNode != nil:
-		return nil, UnknownFieldError{string(key), r.structNode.column}
-	case r.rejectsUnknownKeys:
-		return nil, UnknownFieldError{Key: string(key)}
+	if !r.rejectsUnknownKeys {
+		return &jsonKeyPrefix{}, nil
 	}
-	return &jsonKeyPrefix{}, nil
+	err := UnknownFieldError{Key: string(key)}
+	if r.structNode != nil {
+		err.Column = r.structNode.column
+	}
+	if r.allowsUnknownNulls {
+		return &jsonKeyPrefix{errUnlessNull: err}, nil
+	}
+	return nil, err
+}
+
+// skipUnknownNull skips the value of an unknown field, and fails unless that value is null.
+func (s *jsonState) skipUnknownNull(prefix *jsonKeyPrefix, at int) (end int) {
+	end = s.skipValue(at)
+	if end != failedOffset && s.text[at] != 'n' {
+		return s.fail(prefix.errUnlessNull)
+	}
+	s.hasUnknownNullField = true
+	return end
 }

@@ -103,7 +103,7 @@ func (t *jsonLineTemplate) learnFromLine(fields *jsonKeyRouter, line []byte) {
 				segment.valueAction = actionSkipValue
 			case prefix.differsInCase || n.nextWithSameKey != nil:
 				return failedOffset
-			case n.sqlType == "VARCHAR":
+			case n.sqlType == "VARCHAR" && !n.awaitsType:
 				segment.valueAction = actionAppendText
 			case n.isBigintOrDouble:
 				segment.valueAction = actionAppendNumber

@@ -44,7 +44,7 @@ func newJSONNode(b, root *columnBuilder, key string) *jsonNode {
 		}
 		n.structFields = newJSONKeyRouter(fields, nil, b.column.RejectUnknownFields)
 		n.structFields.structNode = n
-		n.structFields.warnsOnUnknownKeys = b.column.RejectUnknownFields && b.options.WarnUnknownFields
+		n.structFields.allowsUnknownNulls = b.options.IsStream
 	case kindList:
 		n.elementNode = newJSONNode(b.children[0], root, "")
 	case kindMap:
@@ -65,7 +65,7 @@ func (s *jsonState) appendValue(n *jsonNode, at int) (end int) {
 	}
 
 	switch {
-	case first == '"' && n.kind != kindJSON:
+	case first == '"' && n.kind != kindJSON && !n.awaitsType:
 		return s.appendString(n, at)
 	case first == '{' && n.kind == kindStruct:
 		n.rowCount++
@@ -96,16 +96,15 @@ func (s *jsonState) appendValue(n *jsonNode, at int) (end int) {
 
 	switch {
 	case text[0] == 'n': // null
-	case n.column.IsTypeInferred && n.kind == kindText && (n.rejectsUnknownFields() || n.sqlType != "VARCHAR"):
+	case n.awaitsType:
+		s.recordTypeMismatch(n, text, WithTextForNulls(detectJSONType(text)))
+	case n.column.IsTypeInferred && n.kind == kindText && (n.acceptsOnlyStrings() || n.sqlType != "VARCHAR"):
 		// Refuse the number rather than store it as a string, because a string would compare and print
 		// differently.
 		s.recordTypeMismatch(n, text, "JSON")
 	case n.column.IsEmptyInSample && n.widerTypeFor(text) != "":
 		s.recordTypeMismatch(n, text, n.widerTypeFor(text))
 	case n.appendValue(text), n.appendUsingFallback(text, false):
-		if n.options.WarnUnknownFields && n.column.IsTypeInferred && n.kind == kindText {
-			s.recordCoercedToText(n)
-		}
 		return end
 	default:
 		s.recordTypeMismatch(n, text, n.widerTypeFor(text))
@@ -113,9 +112,12 @@ func (s *jsonState) appendValue(n *jsonNode, at int) (end int) {
 	return s.appendNull(n, end)
 }
 
-// rejectsUnknownFields reports whether an unknown field in the record or in the node's column makes the record bad.
-func (n *jsonNode) rejectsUnknownFields() bool {
-	return (n.options.RejectUnknownFields || n.column.RejectUnknownFields) && !n.options.WarnUnknownFields
+// acceptsOnlyStrings reports whether an inferred text node refuses other JSON values, rather than storing their text.
+// It does so if the job reads the whole record or the whole column. A stream also protects a STRUCT of which it reads
+// only some fields.
+func (n *jsonNode) acceptsOnlyStrings() bool {
+	isNestedInStream := n.options.IsStream && n.rootBuilder != n.columnBuilder
+	return n.options.RejectUnknownFields || n.column.RejectUnknownFields || isNestedInStream
 }
 
 var stringOrNonFinitePattern = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|NaN|-?Infinity`)
@@ -282,7 +284,9 @@ func (s *jsonState) recordTypeMismatch(n *jsonNode, value []byte, wider string) 
 	if wider != "" {
 		wider = n.rootBuilder.typeWithChildReplaced(n.columnBuilder, wider)
 	}
-	s.mismatches = append(s.mismatches, TypeMismatch{Column: n.column, ExpectedType: n.sqlType, Value: string(value), WiderType: wider})
+	s.mismatches = append(s.mismatches, TypeMismatch{
+		Column: n.column, ExpectedType: n.sqlType, Value: string(value), WiderType: wider, IsFirstValue: n.awaitsType,
+	})
 	s.mismatchBytes += 64 + len(wider)
 }
 

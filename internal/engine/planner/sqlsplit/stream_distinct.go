@@ -1,6 +1,7 @@
 package sqlsplit
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -19,6 +20,8 @@ import (
 // StreamDistinct describes how a stream runs a SELECT DISTINCT, with or without ON. The first row of each key is
 // output.
 type StreamDistinct struct {
+	// KeyTypes are the types in which the keys are encoded. Keys from two plans are comparable if these types are equal.
+	KeyTypes []string
 	// KeyedRowsQuery is the query without its DISTINCT. It has three extra columns: the record's time, the key encoded
 	// as bytes, and the start of the record's window plus KeyRetention. The first and the third are NULL if Window is
 	// nil.
@@ -95,10 +98,11 @@ func (p *SplitPlan) PlanStreamDistinct(
 	if err != nil {
 		return nil, err
 	}
-	key, err := sp.encodeKeyExpr(ctx, root, keys.columnIndexes, len(p.ResultColumns))
+	key, keyTypes, err := sp.encodeKeyExpr(ctx, root, keys.columnIndexes, len(p.ResultColumns))
 	if err != nil {
 		return nil, err
 	}
+	out.KeyTypes = keyTypes
 	return out, out.buildQueries(rows, p.ResultColumns, len(keys.extraSelectItems), key)
 }
 
@@ -163,30 +167,59 @@ func (sp *splitter) windowFromOrderBy(ctx context.Context, terms []node, length 
 
 // encodeKeyExpr returns an expression that encodes the key columns of a query as bytes. Two rows get the same bytes if
 // DISTINCT considers their keys equal. The expression refers to the columns by their positionalColumnName.
-func (sp *splitter) encodeKeyExpr(ctx context.Context, root node, keys []int, resultColumnCount int) (string, error) {
+//
+// If a stream has widened a key from BIGINT, whole numbers keep their earlier encoding, because the stream remembers only
+// digests of its keys. Any other number counts as NULL in that encoding, and is appended as text.
+func (sp *splitter) encodeKeyExpr(ctx context.Context, root node, keys []int, resultColumnCount int) (_ string, types []string, _ error) {
 	columns, err := sp.resultColumns(ctx, root, sp.columns)
 	if err != nil {
-		return "", err
+		return "", nil, err
 	}
+	initial := sp.resultColumnsBeforeWidening(ctx, root)
 
 	// The plan of a DISTINCT shows which functions DuckDB applies before it compares a column, such as a collation's.
 	distinct := selectNode([]any{starNode()}, subqueryRef(cloneNode(root), "made"))
 	distinct["modifiers"] = []any{node{"type": "DISTINCT_MODIFIER", "distinct_on_targets": []any{}}}
 	plan, err := sp.boundPlan(ctx, distinct)
 	if err != nil {
-		return "", err
+		return "", nil, err
 	}
 
-	var arguments []string
+	var arguments, fractions []string
 	functions := plan.DistinctNormalizers()
 	for _, at := range keys {
-		value := normalizeIntervalsExpr(positionalColumnName(at, resultColumnCount), columns[at].GetType())
+		typ := columns[at].GetType()
+		value := normalizeIntervalsExpr(positionalColumnName(at, resultColumnCount), typ)
 		for _, function := range slices.Backward(functions[at]) {
 			value = quoteName(function) + "(" + value + ")"
 		}
+		if isWider := typ == "DOUBLE" || typ == "HUGEINT"; isWider && at < len(initial) && initial[at].GetType() == "BIGINT" {
+			whole := fmt.Sprintf("CASE WHEN TRY_CAST(%[1]s AS BIGINT) = %[1]s THEN TRY_CAST(%[1]s AS BIGINT) END", value)
+			fractions = append(fractions, fmt.Sprintf("CASE WHEN (%s) IS NULL THEN ' %d:' || CAST(%s AS VARCHAR) END", whole, at, value))
+			value = whole
+			typ = "BIGINT"
+		}
 		arguments = append(arguments, value, "'ASC NULLS LAST'")
+		types = append(types, typ)
 	}
-	return SortKeyExpr(arguments...), nil
+	if len(fractions) == 0 {
+		return SortKeyExpr(arguments...), types, nil
+	}
+	return SortKeyExpr(arguments...) + " || encode(concat(" + strings.Join(fractions, ", ") + "))", types, nil
+}
+
+// resultColumnsBeforeWidening returns the columns that a query had before a stream widened its input. It returns nil if
+// no column was widened, or if the query doesn't fit the earlier types.
+func (sp *splitter) resultColumnsBeforeWidening(ctx context.Context, root node) []*workpb.Column {
+	var initial []*workpb.Column
+	for _, c := range sp.columns {
+		initial = append(initial, &workpb.Column{Name: c.GetName(), Type: cmp.Or(c.GetInitialType(), c.GetType())})
+	}
+	if !slices.ContainsFunc(sp.columns, func(c *workpb.Column) bool { return c.GetInitialType() != "" }) {
+		return nil
+	}
+	columns, _ := sp.resultColumns(ctx, root, initial)
+	return columns
 }
 
 // normalizeIntervalsExpr normalizes the intervals in a value, at any depth, so that equal intervals have the same

@@ -58,6 +58,9 @@ func (in *Input) inferColumns(ctx context.Context) (err error) {
 		return err
 	}
 
+	if in.IsStream {
+		in.markUntypedFields()
+	}
 	in.mergeLastRunTextColumns()
 	overrideErr := in.applyTypeOverrides(ctx)
 	allTextErr := in.applyAllTextOption()
@@ -438,7 +441,10 @@ func (in *Input) applyTypeOverrides(ctx context.Context) error {
 			// field of a STRUCT.
 			followsSchema := c.GetOfSchema() && in.HasQueryChanged
 			if i >= 0 && c.GetType() != "" && !followsSchema {
-				in.keepEarlierType(c, in.PreviousPlan.GetColumns()[i])
+				earlier := in.PreviousPlan.GetColumns()[i]
+				in.keepEarlierType(c, earlier)
+				c.ShownType = earlier.GetShownType()
+				c.InitialType = earlier.GetInitialType()
 			}
 		}
 	}
@@ -454,6 +460,7 @@ func (in *Input) applyTypeOverrides(ctx context.Context) error {
 			return processor.Fatal("source.types is for CSV, JSON and the columns of folders, and %s is not one of these: the input is %s",
 				c.GetName(), jobspec.EnumShortName(in.plan.GetFormat()))
 		case i >= 0 && in.plan.Columns[i] != in.placeholderColumn:
+			in.recordDeclaredWidening(in.plan.Columns[i], c.GetType())
 			in.setDeclaredType(in.plan.Columns[i], c.GetType())
 		// Ignore the unknown column. The declared types apply to all tables, so the column may belong to another
 		// table.
@@ -521,6 +528,7 @@ func (in *Input) setDeclaredType(c *workpb.Column, typ string) {
 	in.setReading(c, r)
 	c.CenturyGuessed = c.GetCenturyGuessed() && isCenturyGuessed
 	c.Doubtful = isDateOrTimestamp(typ) && (doubt == textreader.DateOrderDoubt || doubt == textreader.CenturyDoubt)
+	c.ShownType = ""
 	c.Guessed = false
 	c.OfSchema = false
 }

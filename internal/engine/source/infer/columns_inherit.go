@@ -328,3 +328,11 @@ func (in *Input) restorePreviousColumns() {
 	}
 	in.plan.Columns = proto.CloneOf(&workpb.Plan{Columns: in.PreviousPlan.GetColumns()}).Columns
 }
+
+// recordDeclaredWidening sets a column's InitialType if a stream now declares DOUBLE for what were integers.
+func (in *Input) recordDeclaredWidening(c *workpb.Column, declared string) {
+	earlier := format.FindColumn(in.PreviousPlan.GetColumns(), c.GetName())
+	if in.IsStream && earlier.GetType() == "BIGINT" && declared == "DOUBLE" {
+		c.InitialType = earlier.GetType()
+	}
+}

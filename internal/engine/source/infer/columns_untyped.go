@@ -12,6 +12,17 @@ import (
 // incremental job. This file therefore tracks a column's observed type: the type that the values of all runs support,
 // in which a field that never had a value is textreader.NullOnlyType.
 
+// markUntypedFields records which of a stream's columns and nested fields have had no value, so that they can take the
+// type of their first value.
+func (in *Input) markUntypedFields() {
+	for c, detected := range in.detectedColumns {
+		c.ShownType = detected.TypeWithNullLeaves
+		if detected.IsEmptyInSample {
+			c.ShownType = textreader.NullOnlyType
+		}
+	}
+}
+
 // mergeObservedType combines the observed type of a nested column in this run with that of earlier runs. The result is
 // saved as Column.ShownType, and is "" if it equals the column's type. The argument earlier is nil for a new column.
 func (in *Input) mergeObservedType(current, earlier *workpb.Column) string {
@@ -36,12 +47,7 @@ func (in *Input) unifyWithLastRun(current, earlier *workpb.Column) string {
 	unified := textreader.UnifyTypes(
 		withNullLeaves(earlier.GetType(), earlier.GetShownType()),
 		withNullLeaves(current.GetType(), in.detectedColumns[current].TypeWithNullLeaves))
-	return textreader.TransformLeafTypes(unified, func(leaf string) string {
-		if leaf == textreader.NullOnlyType {
-			return "VARCHAR"
-		}
-		return leaf
-	})
+	return textreader.WithTextForNulls(unified)
 }
 
 // withNullLeaves returns typ with textreader.NullOnlyType for each text field that has this type in `observed`.

@@ -186,7 +186,7 @@ func (in *Input) addPartitionColumns(ctx context.Context) {
 		default:
 			// The file's own column must keep its position for reading, so hide it under another name.
 			in.columns[at] = partition
-			in.plan.Columns[at] = &workpb.Column{Name: name + " (in the file)", Type: "VARCHAR"}
+			in.plan.Columns[at] = &workpb.Column{Name: name + format.OverriddenColumnSuffix, Type: "VARCHAR"}
 		}
 		in.partitionColumns = append(in.partitionColumns, partition)
 	}

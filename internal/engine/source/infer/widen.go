@@ -57,10 +57,14 @@ func (in *Input) refineGuessedTypes(ctx context.Context) (err error) {
 
 // dropNeedlessVersionChecks turns off the reader's check for version numbers, such as 1.10 after 1.1, where it isn't
 // needed or isn't reliable. In a stream, for example, the first few records can't tell prices from versions. The check
-// would then treat 12.10 as bad after seeing 12.5.
+// would then treat 12.10 as bad after seeing 12.5, unless the stream only copies the column, which can become text.
 func (in *Input) dropNeedlessVersionChecks() {
 	for _, c := range in.plan.GetColumns() {
-		if in.isFullySampled || in.IsStream || c.GetType() != "DOUBLE" {
+		isNeeded := !in.isFullySampled
+		if in.IsStream {
+			isNeeded = in.plan.GetFormat() == pb.Format_FORMAT_CSV && slices.Contains(in.plan.GetPassedOn(), c.GetName())
+		}
+		if !isNeeded || c.GetType() != "DOUBLE" {
 			c.Versions = ""
 		}
 	}

@@ -170,6 +170,13 @@ func (q *Queue[T]) ReadyCount() (n int) {
 	return n
 }
 
+// Clear removes all entries. The results of their runs will be dropped, and queued window closes are forgotten.
+func (q *Queue[T]) Clear() {
+	q.entries = nil
+	q.queuedBytes = 0
+	q.maxCloseBound = watermark.MinTime
+}
+
 // PopReady removes the oldest entry, for the caller to apply. It returns nil if that entry has no result yet.
 func (q *Queue[T]) PopReady() *Entry[T] {
 	if len(q.entries) == 0 || !q.entries[0].isDone {

@@ -511,6 +511,23 @@ func (b *Buffer) TakeRecords(maxRecords, maxBytes int64, before time.Time, until
 	return mergeAdjacentChunks(taken)
 }
 
+// PutBack returns chunks that were taken to the front of the buffer, even if the buffer is full.
+func (b *Buffer) PutBack(chunks []Chunk) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.chunks = slices.Concat(chunks, b.chunks)
+	for i := range chunks {
+		c := &b.chunks[i]
+		c.Text = slices.Clip(c.Text)
+		c.MessageEnds = slices.Clip(c.MessageEnds)
+		c.recordCount = b.countRecords(c)
+		b.bufferedBytes += c.size()
+		b.bufferedRecords += c.recordCount
+		b.metadataBytes += c.metadataBytes()
+	}
+	notifyNonBlocking(b.inputAvailable)
+}
+
 // TakeEmptyChunks removes and returns all buffered chunks, provided that none of them contains a record. Such chunks
 // only advance positions, for example past a tombstone or the end of a transaction.
 func (b *Buffer) TakeEmptyChunks() (taken []Chunk) {

@@ -1595,12 +1595,16 @@ type AppendRequest struct {
 	// and must not be less otherwise. Positions can count anything that the producer can find again after
 	// a restart, such as the IDs of a table's rows.
 	ToPosition int64 `protobuf:"varint,4,opt,name=to_position,json=toPosition,proto3" json:"to_position,omitempty"`
-	// The records, as whole lines in the job's input format. The data must end in a newline, and can have
-	// up to 1,000,000 bytes.
+	// Whole records in the job's input format. The data must end in a newline, and can have up to 1,000,000
+	// bytes. It may begin with a byte order mark or a CSV header. A part of a record, or a JSON value that
+	// spans lines, becomes a dead letter.
 	Data []byte `protobuf:"bytes,5,opt,name=data,proto3" json:"data,omitempty"`
 	// Set this to end the input, for all producers, after `data`. The job then closes its windows, and is
 	// done.
-	Last          bool `protobuf:"varint,6,opt,name=last,proto3" json:"last,omitempty"`
+	Last bool `protobuf:"varint,6,opt,name=last,proto3" json:"last,omitempty"`
+	// Set this if `data` is only the beginning of one record that is too long to send, followed by a
+	// newline. The stream keeps it as a dead letter.
+	Truncated     bool `protobuf:"varint,7,opt,name=truncated,proto3" json:"truncated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1673,6 +1677,13 @@ func (x *AppendRequest) GetData() []byte {
 func (x *AppendRequest) GetLast() bool {
 	if x != nil {
 		return x.Last
+	}
+	return false
+}
+
+func (x *AppendRequest) GetTruncated() bool {
+	if x != nil {
+		return x.Truncated
 	}
 	return false
 }
@@ -3677,7 +3688,8 @@ type RetryJobRequest struct {
 	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// New values for options of the classes LIMIT and LABEL (see OptionClass), except those under
-	// `stages` and `table_options`. Options that are not set keep their current values.
+	// `stages` and `table_options`. Options that are not set keep their current values. A stream that has
+	// processed nothing also accepts `source.format` and `source.types`, and is then planned again.
 	Changes *JobSpec `protobuf:"bytes,2,opt,name=changes,proto3" json:"changes,omitempty"`
 	// The options to copy from `changes` even if they are unset there, such as `priority` or
 	// `limits.rate`. Use this to reset an option.
@@ -4580,7 +4592,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0fStartJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"6\n" +
 	"\x10StartJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xa9\x01\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xc7\x01\n" +
 	"\rAppendRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
 	"\bproducer\x18\x02 \x01(\tR\bproducer\x12#\n" +
@@ -4588,7 +4600,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\vto_position\x18\x04 \x01(\x03R\n" +
 	"toPosition\x12\x12\n" +
 	"\x04data\x18\x05 \x01(\fR\x04data\x12\x12\n" +
-	"\x04last\x18\x06 \x01(\bR\x04last\",\n" +
+	"\x04last\x18\x06 \x01(\bR\x04last\x12\x1c\n" +
+	"\ttruncated\x18\a \x01(\bR\ttruncated\",\n" +
 	"\x0eAppendResponse\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\x03R\bposition\"f\n" +
 	"\rGetJobRequest\x12\x0e\n" +

@@ -3189,7 +3189,9 @@ type JobRevision struct {
 	// JobSpec.retries, for the plan's stages of calls.
 	Retries *uint32 `protobuf:"varint,5,opt,name=retries" json:"retries,omitempty"`
 	// The resources of each stage of the spec, for the plan's steps. If it is empty, the steps keep theirs.
-	StepNeeds     []*workv1.Needs `protobuf:"bytes,6,rep,name=step_needs,json=stepNeeds" json:"step_needs,omitempty"`
+	StepNeeds []*workv1.Needs `protobuf:"bytes,6,rep,name=step_needs,json=stepNeeds" json:"step_needs,omitempty"`
+	// The job is a stream whose input is to be read in another way, so its plan is discarded.
+	PlansAgain    bool `protobuf:"varint,7,opt,name=plans_again,json=plansAgain" json:"plans_again,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3264,6 +3266,13 @@ func (x *JobRevision) GetStepNeeds() []*workv1.Needs {
 		return x.StepNeeds
 	}
 	return nil
+}
+
+func (x *JobRevision) GetPlansAgain() bool {
+	if x != nil {
+		return x.PlansAgain
+	}
+	return false
 }
 
 // JobRestarted: a job starts again, with wider column types or after every copy of a shuffle output is lost.
@@ -3924,7 +3933,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x14discard_failed_retry\x18\x04 \x01(\bR\x12discardFailedRetry\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x05 \x01(\tR\trequestId\x12!\n" +
-	"\frequest_hash\x18\x06 \x01(\x06R\vrequestHash\"\xf7\x01\n" +
+	"\frequest_hash\x18\x06 \x01(\x06R\vrequestHash\"\x98\x02\n" +
 	"\vJobRevision\x12:\n" +
 	"\bsettings\x18\x01 \x01(\v2\x1e.millrace.facts.v1.JobSettingsR\bsettings\x12\x12\n" +
 	"\x04spec\x18\x02 \x01(\fR\x04spec\x12\x18\n" +
@@ -3932,7 +3941,9 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x0eawaits_uploads\x18\x04 \x01(\bR\rawaitsUploads\x12\x1f\n" +
 	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\x126\n" +
 	"\n" +
-	"step_needs\x18\x06 \x03(\v2\x17.millrace.work.v1.NeedsR\tstepNeeds\"\x8a\x02\n" +
+	"step_needs\x18\x06 \x03(\v2\x17.millrace.work.v1.NeedsR\tstepNeeds\x12\x1f\n" +
+	"\vplans_again\x18\a \x01(\bR\n" +
+	"plansAgain\"\x8a\x02\n" +
 	"\fJobRestarted\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12W\n" +
 	"\x1dfailure_requiring_wider_types\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x1afailureRequiringWiderTypes\x122\n" +

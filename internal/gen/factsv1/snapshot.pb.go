@@ -938,12 +938,13 @@ func (x *Job) GetStreamResults() *StreamQueue {
 
 // StreamQueue holds a stream's appended input, or its results.
 type StreamQueue struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Start         int64                  `protobuf:"varint,1,opt,name=start" json:"start,omitempty"`
-	End           int64                  `protobuf:"varint,2,opt,name=end" json:"end,omitempty"`
-	Entries       *DoneRanges            `protobuf:"bytes,3,opt,name=entries" json:"entries,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Start          int64                  `protobuf:"varint,1,opt,name=start" json:"start,omitempty"`
+	End            int64                  `protobuf:"varint,2,opt,name=end" json:"end,omitempty"`
+	Entries        *DoneRanges            `protobuf:"bytes,3,opt,name=entries" json:"entries,omitempty"`
+	ProducerRanges []*ProducerRange       `protobuf:"bytes,4,rep,name=producer_ranges,json=producerRanges" json:"producer_ranges,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *StreamQueue) Reset() {
@@ -997,6 +998,84 @@ func (x *StreamQueue) GetEntries() *DoneRanges {
 	return nil
 }
 
+func (x *StreamQueue) GetProducerRanges() []*ProducerRange {
+	if x != nil {
+		return x.ProducerRanges
+	}
+	return nil
+}
+
+// ProducerRange says which of a producer's records an entry of a stream's input contains.
+type ProducerRange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The position in the queue at which the entry ends.
+	EntryEnd int64  `protobuf:"varint,1,opt,name=entry_end,json=entryEnd" json:"entry_end,omitempty"`
+	Producer string `protobuf:"bytes,2,opt,name=producer" json:"producer,omitempty"`
+	// The producer's positions before and after the records.
+	From          int64 `protobuf:"varint,3,opt,name=from" json:"from,omitempty"`
+	To            int64 `protobuf:"varint,4,opt,name=to" json:"to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProducerRange) Reset() {
+	*x = ProducerRange{}
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProducerRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProducerRange) ProtoMessage() {}
+
+func (x *ProducerRange) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProducerRange.ProtoReflect.Descriptor instead.
+func (*ProducerRange) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ProducerRange) GetEntryEnd() int64 {
+	if x != nil {
+		return x.EntryEnd
+	}
+	return 0
+}
+
+func (x *ProducerRange) GetProducer() string {
+	if x != nil {
+		return x.Producer
+	}
+	return ""
+}
+
+func (x *ProducerRange) GetFrom() int64 {
+	if x != nil {
+		return x.From
+	}
+	return 0
+}
+
+func (x *ProducerRange) GetTo() int64 {
+	if x != nil {
+		return x.To
+	}
+	return 0
+}
+
 // PauseClock measures the time that a job is paused.
 type PauseClock struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -1008,7 +1087,7 @@ type PauseClock struct {
 
 func (x *PauseClock) Reset() {
 	*x = PauseClock{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1020,7 +1099,7 @@ func (x *PauseClock) String() string {
 func (*PauseClock) ProtoMessage() {}
 
 func (x *PauseClock) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1033,7 +1112,7 @@ func (x *PauseClock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseClock.ProtoReflect.Descriptor instead.
 func (*PauseClock) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{7}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PauseClock) GetEndedPausesTotal() int64 {
@@ -1067,7 +1146,7 @@ type SavedProgress struct {
 
 func (x *SavedProgress) Reset() {
 	*x = SavedProgress{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1079,7 +1158,7 @@ func (x *SavedProgress) String() string {
 func (*SavedProgress) ProtoMessage() {}
 
 func (x *SavedProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1092,7 +1171,7 @@ func (x *SavedProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedProgress.ProtoReflect.Descriptor instead.
 func (*SavedProgress) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{8}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SavedProgress) GetPlan() *workv1.Plan {
@@ -1186,7 +1265,7 @@ type Stage struct {
 
 func (x *Stage) Reset() {
 	*x = Stage{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1198,7 +1277,7 @@ func (x *Stage) String() string {
 func (*Stage) ProtoMessage() {}
 
 func (x *Stage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1211,7 +1290,7 @@ func (x *Stage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stage.ProtoReflect.Descriptor instead.
 func (*Stage) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{9}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Stage) GetWidth() int64 {
@@ -1411,7 +1490,7 @@ type DoneRanges struct {
 
 func (x *DoneRanges) Reset() {
 	*x = DoneRanges{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[10]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1423,7 +1502,7 @@ func (x *DoneRanges) String() string {
 func (*DoneRanges) ProtoMessage() {}
 
 func (x *DoneRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[10]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1436,7 +1515,7 @@ func (x *DoneRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DoneRanges.ProtoReflect.Descriptor instead.
 func (*DoneRanges) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{10}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DoneRanges) GetBounds() []int64 {
@@ -1480,7 +1559,7 @@ type FailedRange struct {
 
 func (x *FailedRange) Reset() {
 	*x = FailedRange{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[11]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1492,7 +1571,7 @@ func (x *FailedRange) String() string {
 func (*FailedRange) ProtoMessage() {}
 
 func (x *FailedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[11]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1505,7 +1584,7 @@ func (x *FailedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailedRange.ProtoReflect.Descriptor instead.
 func (*FailedRange) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{11}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FailedRange) GetFrom() int64 {
@@ -1690,11 +1769,17 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\fstream_input\x18? \x01(\v2\x1e.millrace.facts.v1.StreamQueueR\vstreamInput\x129\n" +
 	"\tproducers\x18@ \x03(\v2\x1b.millrace.facts.v1.ProducerR\tproducers\x12&\n" +
 	"\x0fhas_input_ended\x18A \x01(\bR\rhasInputEnded\x12E\n" +
-	"\x0estream_results\x18B \x01(\v2\x1e.millrace.facts.v1.StreamQueueR\rstreamResults\"n\n" +
+	"\x0estream_results\x18B \x01(\v2\x1e.millrace.facts.v1.StreamQueueR\rstreamResults\"\xb9\x01\n" +
 	"\vStreamQueue\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\x03R\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\x03R\x03end\x127\n" +
-	"\aentries\x18\x03 \x01(\v2\x1d.millrace.facts.v1.DoneRangesR\aentries\"W\n" +
+	"\aentries\x18\x03 \x01(\v2\x1d.millrace.facts.v1.DoneRangesR\aentries\x12I\n" +
+	"\x0fproducer_ranges\x18\x04 \x03(\v2 .millrace.facts.v1.ProducerRangeR\x0eproducerRanges\"l\n" +
+	"\rProducerRange\x12\x1b\n" +
+	"\tentry_end\x18\x01 \x01(\x03R\bentryEnd\x12\x1a\n" +
+	"\bproducer\x18\x02 \x01(\tR\bproducer\x12\x12\n" +
+	"\x04from\x18\x03 \x01(\x03R\x04from\x12\x0e\n" +
+	"\x02to\x18\x04 \x01(\x03R\x02to\"W\n" +
 	"\n" +
 	"PauseClock\x12,\n" +
 	"\x12ended_pauses_total\x18\x01 \x01(\x03R\x10endedPausesTotal\x12\x1b\n" +
@@ -1771,7 +1856,7 @@ func file_millrace_facts_v1_snapshot_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_snapshot_proto_rawDescData
 }
 
-var file_millrace_facts_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_millrace_facts_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*Snapshot)(nil),              // 0: millrace.facts.v1.Snapshot
 	(*JobIDRange)(nil),            // 1: millrace.facts.v1.JobIDRange
@@ -1780,81 +1865,83 @@ var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*WorkerCertificate)(nil),     // 4: millrace.facts.v1.WorkerCertificate
 	(*Job)(nil),                   // 5: millrace.facts.v1.Job
 	(*StreamQueue)(nil),           // 6: millrace.facts.v1.StreamQueue
-	(*PauseClock)(nil),            // 7: millrace.facts.v1.PauseClock
-	(*SavedProgress)(nil),         // 8: millrace.facts.v1.SavedProgress
-	(*Stage)(nil),                 // 9: millrace.facts.v1.Stage
-	(*DoneRanges)(nil),            // 10: millrace.facts.v1.DoneRanges
-	(*FailedRange)(nil),           // 11: millrace.facts.v1.FailedRange
-	(*GroupCordon)(nil),           // 12: millrace.facts.v1.GroupCordon
-	(*CommittedOffsets)(nil),      // 13: millrace.facts.v1.CommittedOffsets
-	(*workv1.JobIdentity)(nil),    // 14: millrace.work.v1.JobIdentity
-	(*JobSettings)(nil),           // 15: millrace.facts.v1.JobSettings
-	(millracev1.JobState)(0),      // 16: millrace.v1.JobState
-	(*JobFailure)(nil),            // 17: millrace.facts.v1.JobFailure
-	(*workv1.Plan)(nil),           // 18: millrace.work.v1.Plan
-	(*millracev1.SlotTime)(nil),   // 19: millrace.v1.SlotTime
-	(*millracev1.Note)(nil),       // 20: millrace.v1.Note
-	(*millracev1.Failure)(nil),    // 21: millrace.v1.Failure
-	(*workv1.LakeSnapshot)(nil),   // 22: millrace.work.v1.LakeSnapshot
-	(*workv1.Commit)(nil),         // 23: millrace.work.v1.Commit
-	(*Producer)(nil),              // 24: millrace.facts.v1.Producer
-	(*millracev1.Counters)(nil),   // 25: millrace.v1.Counters
-	(*RangeStarted)(nil),          // 26: millrace.facts.v1.RangeStarted
-	(*workv1.Output)(nil),         // 27: millrace.work.v1.Output
-	(*workv1.Fence)(nil),          // 28: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 29: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 30: millrace.work.v1.PostponedRetry
+	(*ProducerRange)(nil),         // 7: millrace.facts.v1.ProducerRange
+	(*PauseClock)(nil),            // 8: millrace.facts.v1.PauseClock
+	(*SavedProgress)(nil),         // 9: millrace.facts.v1.SavedProgress
+	(*Stage)(nil),                 // 10: millrace.facts.v1.Stage
+	(*DoneRanges)(nil),            // 11: millrace.facts.v1.DoneRanges
+	(*FailedRange)(nil),           // 12: millrace.facts.v1.FailedRange
+	(*GroupCordon)(nil),           // 13: millrace.facts.v1.GroupCordon
+	(*CommittedOffsets)(nil),      // 14: millrace.facts.v1.CommittedOffsets
+	(*workv1.JobIdentity)(nil),    // 15: millrace.work.v1.JobIdentity
+	(*JobSettings)(nil),           // 16: millrace.facts.v1.JobSettings
+	(millracev1.JobState)(0),      // 17: millrace.v1.JobState
+	(*JobFailure)(nil),            // 18: millrace.facts.v1.JobFailure
+	(*workv1.Plan)(nil),           // 19: millrace.work.v1.Plan
+	(*millracev1.SlotTime)(nil),   // 20: millrace.v1.SlotTime
+	(*millracev1.Note)(nil),       // 21: millrace.v1.Note
+	(*millracev1.Failure)(nil),    // 22: millrace.v1.Failure
+	(*workv1.LakeSnapshot)(nil),   // 23: millrace.work.v1.LakeSnapshot
+	(*workv1.Commit)(nil),         // 24: millrace.work.v1.Commit
+	(*Producer)(nil),              // 25: millrace.facts.v1.Producer
+	(*millracev1.Counters)(nil),   // 26: millrace.v1.Counters
+	(*RangeStarted)(nil),          // 27: millrace.facts.v1.RangeStarted
+	(*workv1.Output)(nil),         // 28: millrace.work.v1.Output
+	(*workv1.Fence)(nil),          // 29: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 30: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 31: millrace.work.v1.PostponedRetry
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	2,  // 0: millrace.facts.v1.Snapshot.leader_terms:type_name -> millrace.facts.v1.TermStart
 	5,  // 1: millrace.facts.v1.Snapshot.jobs:type_name -> millrace.facts.v1.Job
 	3,  // 2: millrace.facts.v1.Snapshot.keys:type_name -> millrace.facts.v1.SubmissionKey
-	12, // 3: millrace.facts.v1.Snapshot.group_cordons:type_name -> millrace.facts.v1.GroupCordon
+	13, // 3: millrace.facts.v1.Snapshot.group_cordons:type_name -> millrace.facts.v1.GroupCordon
 	4,  // 4: millrace.facts.v1.Snapshot.worker_certificates:type_name -> millrace.facts.v1.WorkerCertificate
-	13, // 5: millrace.facts.v1.Snapshot.committed_offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	14, // 5: millrace.facts.v1.Snapshot.committed_offsets:type_name -> millrace.facts.v1.CommittedOffsets
 	1,  // 6: millrace.facts.v1.Snapshot.job_id_ranges:type_name -> millrace.facts.v1.JobIDRange
-	14, // 7: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
-	15, // 8: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
-	16, // 9: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
-	7,  // 10: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	17, // 11: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
-	18, // 12: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
-	9,  // 13: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
-	19, // 14: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
-	20, // 15: millrace.facts.v1.Job.warnings:type_name -> millrace.v1.Note
-	21, // 16: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
-	21, // 17: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
-	9,  // 18: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
-	21, // 19: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	22, // 20: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	8,  // 21: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
-	23, // 22: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
-	8,  // 23: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
+	15, // 7: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
+	16, // 8: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
+	17, // 9: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
+	8,  // 10: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	18, // 11: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
+	19, // 12: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
+	10, // 13: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
+	20, // 14: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
+	21, // 15: millrace.facts.v1.Job.warnings:type_name -> millrace.v1.Note
+	22, // 16: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
+	22, // 17: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
+	10, // 18: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
+	22, // 19: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	23, // 20: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	9,  // 21: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
+	24, // 22: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
+	9,  // 23: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
 	6,  // 24: millrace.facts.v1.Job.stream_input:type_name -> millrace.facts.v1.StreamQueue
-	24, // 25: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
+	25, // 25: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
 	6,  // 26: millrace.facts.v1.Job.stream_results:type_name -> millrace.facts.v1.StreamQueue
-	10, // 27: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
-	18, // 28: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
-	9,  // 29: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
-	21, // 30: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
-	7,  // 31: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	10, // 32: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
-	11, // 33: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	25, // 34: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
-	25, // 35: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
-	9,  // 36: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
-	26, // 37: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
-	10, // 38: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
-	27, // 39: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	28, // 40: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
-	29, // 41: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	21, // 42: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	30, // 43: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	44, // [44:44] is the sub-list for method output_type
-	44, // [44:44] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	11, // 27: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
+	7,  // 28: millrace.facts.v1.StreamQueue.producer_ranges:type_name -> millrace.facts.v1.ProducerRange
+	19, // 29: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
+	10, // 30: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
+	22, // 31: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
+	8,  // 32: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	11, // 33: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
+	12, // 34: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
+	26, // 35: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
+	26, // 36: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
+	10, // 37: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
+	27, // 38: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
+	11, // 39: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
+	28, // 40: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	29, // 41: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
+	30, // 42: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	22, // 43: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	31, // 44: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	45, // [45:45] is the sub-list for method output_type
+	45, // [45:45] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }
@@ -1869,7 +1956,7 @@ func file_millrace_facts_v1_snapshot_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_snapshot_proto_rawDesc), len(file_millrace_facts_v1_snapshot_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -4437,6 +4437,9 @@ type StreamStep struct {
 	Since *int64 `protobuf:"varint,10,opt,name=since,proto3,oneof" json:"since,omitempty"`
 	// If set, the driver drops repeated rows.
 	Distinct *Distinct `protobuf:"bytes,12,opt,name=distinct,proto3" json:"distinct,omitempty"`
+	// The lines before the header of CSV are a message that only happened to come first, so they become dead
+	// letters.
+	RejectsPreamble bool `protobuf:"varint,31,opt,name=rejects_preamble,json=rejectsPreamble,proto3" json:"rejects_preamble,omitempty"`
 	// The columns that folders give. Their types must also fit the folders that appear later.
 	Folders []*Column `protobuf:"bytes,60,rep,name=folders,proto3" json:"folders,omitempty"`
 	// If set, the watermark also follows records that a step of `rows` drops.
@@ -4552,6 +4555,13 @@ func (x *StreamStep) GetDistinct() *Distinct {
 		return x.Distinct
 	}
 	return nil
+}
+
+func (x *StreamStep) GetRejectsPreamble() bool {
+	if x != nil {
+		return x.RejectsPreamble
+	}
+	return false
 }
 
 func (x *StreamStep) GetFolders() []*Column {
@@ -7122,7 +7132,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05round\x18\x05 \x01(\rR\x05round\x12\x1d\n" +
 	"\n" +
 	"max_rounds\x18\x06 \x01(\rR\tmaxRounds\x12\x14\n" +
-	"\x05until\x18\a \x01(\bR\x05until\"\xcb\x05\n" +
+	"\x05until\x18\a \x01(\bR\x05until\"\xf6\x05\n" +
 	"\n" +
 	"StreamStep\x12*\n" +
 	"\x04rows\x18\x01 \x03(\v2\x16.millrace.work.v1.StepR\x04rows\x120\n" +
@@ -7136,7 +7146,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05start\x18\t \x03(\v2'.millrace.work.v1.StreamStep.StartEntryR\x05start\x12\x19\n" +
 	"\x05since\x18\n" +
 	" \x01(\x03H\x00R\x05since\x88\x01\x01\x126\n" +
-	"\bdistinct\x18\f \x01(\v2\x1a.millrace.work.v1.DistinctR\bdistinct\x122\n" +
+	"\bdistinct\x18\f \x01(\v2\x1a.millrace.work.v1.DistinctR\bdistinct\x12)\n" +
+	"\x10rejects_preamble\x18\x1f \x01(\bR\x0frejectsPreamble\x122\n" +
 	"\afolders\x18< \x03(\v2\x18.millrace.work.v1.ColumnR\afolders\x122\n" +
 	"\x05probe\x18\xa4\x03 \x01(\v2\x1b.millrace.work.v1.TimeProbeR\x05probe\x123\n" +
 	"\bstateful\x18\x82\x06 \x03(\v2\x16.millrace.work.v1.StepR\bstateful\x1a8\n" +

@@ -29,7 +29,9 @@ type ReadInputRequest struct {
 	// A lease of the job. It may have ended, because a driver reads across many leases.
 	Proof *LeaseProof `protobuf:"bytes,1,opt,name=proof,proto3" json:"proof,omitempty"`
 	// The number of bytes since the start of the input.
-	Position      int64 `protobuf:"varint,2,opt,name=position,proto3" json:"position,omitempty"`
+	Position int64 `protobuf:"varint,2,opt,name=position,proto3" json:"position,omitempty"`
+	// Leave out input that is damaged in the store, instead of failing with the note `input_damaged`.
+	SkipsDamage   bool `protobuf:"varint,3,opt,name=skips_damage,json=skipsDamage,proto3" json:"skips_damage,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -78,6 +80,13 @@ func (x *ReadInputRequest) GetPosition() int64 {
 	return 0
 }
 
+func (x *ReadInputRequest) GetSkipsDamage() bool {
+	if x != nil {
+		return x.SkipsDamage
+	}
+	return false
+}
+
 // ReadInputResponse is a piece of a stream's input.
 type ReadInputResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -87,8 +96,14 @@ type ReadInputResponse struct {
 	// Producers may have records that they can't append, because there is no room or because the leader is
 	// new. The input doesn't count as idle meanwhile.
 	ProducersMayWait bool `protobuf:"varint,2,opt,name=producers_may_wait,json=producersMayWait,proto3" json:"producers_may_wait,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The append that `data` ends. It is absent for input that release 0.1.0 has stored, whose messages may
+	// end anywhere.
+	Append *AppendInfo `protobuf:"bytes,3,opt,name=append,proto3" json:"append,omitempty"`
+	// The number of damaged bytes that are left out here, and a description of their records.
+	SkippedBytes   int64  `protobuf:"varint,4,opt,name=skipped_bytes,json=skippedBytes,proto3" json:"skipped_bytes,omitempty"`
+	SkippedRecords string `protobuf:"bytes,5,opt,name=skipped_records,json=skippedRecords,proto3" json:"skipped_records,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ReadInputResponse) Reset() {
@@ -135,6 +150,106 @@ func (x *ReadInputResponse) GetProducersMayWait() bool {
 	return false
 }
 
+func (x *ReadInputResponse) GetAppend() *AppendInfo {
+	if x != nil {
+		return x.Append
+	}
+	return nil
+}
+
+func (x *ReadInputResponse) GetSkippedBytes() int64 {
+	if x != nil {
+		return x.SkippedBytes
+	}
+	return 0
+}
+
+func (x *ReadInputResponse) GetSkippedRecords() string {
+	if x != nil {
+		return x.SkippedRecords
+	}
+	return ""
+}
+
+// AppendInfo describes an append. It is stored in a frame before the append's data.
+type AppendInfo struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// These four are as in AppendRequest.
+	Producer     string `protobuf:"bytes,1,opt,name=producer,proto3" json:"producer,omitempty"`
+	FromPosition int64  `protobuf:"varint,2,opt,name=from_position,json=fromPosition,proto3" json:"from_position,omitempty"`
+	ToPosition   int64  `protobuf:"varint,3,opt,name=to_position,json=toPosition,proto3" json:"to_position,omitempty"`
+	Truncated    bool   `protobuf:"varint,4,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	// The size of the data. A read that starts within the append receives less.
+	Bytes         int64 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppendInfo) Reset() {
+	*x = AppendInfo{}
+	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppendInfo) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppendInfo) ProtoMessage() {}
+
+func (x *AppendInfo) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppendInfo.ProtoReflect.Descriptor instead.
+func (*AppendInfo) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_stream_service_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *AppendInfo) GetProducer() string {
+	if x != nil {
+		return x.Producer
+	}
+	return ""
+}
+
+func (x *AppendInfo) GetFromPosition() int64 {
+	if x != nil {
+		return x.FromPosition
+	}
+	return 0
+}
+
+func (x *AppendInfo) GetToPosition() int64 {
+	if x != nil {
+		return x.ToPosition
+	}
+	return 0
+}
+
+func (x *AppendInfo) GetTruncated() bool {
+	if x != nil {
+		return x.Truncated
+	}
+	return false
+}
+
+func (x *AppendInfo) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 // GetOffsetsRequest names a stream.
 type GetOffsetsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -146,7 +261,7 @@ type GetOffsetsRequest struct {
 
 func (x *GetOffsetsRequest) Reset() {
 	*x = GetOffsetsRequest{}
-	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[2]
+	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -158,7 +273,7 @@ func (x *GetOffsetsRequest) String() string {
 func (*GetOffsetsRequest) ProtoMessage() {}
 
 func (x *GetOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[2]
+	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -171,7 +286,7 @@ func (x *GetOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*GetOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_stream_service_proto_rawDescGZIP(), []int{2}
+	return file_millrace_work_v1_stream_service_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *GetOffsetsRequest) GetProof() *LeaseProof {
@@ -196,7 +311,7 @@ type GetOffsetsResponse struct {
 
 func (x *GetOffsetsResponse) Reset() {
 	*x = GetOffsetsResponse{}
-	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[3]
+	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -208,7 +323,7 @@ func (x *GetOffsetsResponse) String() string {
 func (*GetOffsetsResponse) ProtoMessage() {}
 
 func (x *GetOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[3]
+	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -221,7 +336,7 @@ func (x *GetOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*GetOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_stream_service_proto_rawDescGZIP(), []int{3}
+	return file_millrace_work_v1_stream_service_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *GetOffsetsResponse) GetCommitNumber() uint64 {
@@ -264,7 +379,7 @@ type CommitResultsRequest struct {
 
 func (x *CommitResultsRequest) Reset() {
 	*x = CommitResultsRequest{}
-	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[4]
+	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -276,7 +391,7 @@ func (x *CommitResultsRequest) String() string {
 func (*CommitResultsRequest) ProtoMessage() {}
 
 func (x *CommitResultsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[4]
+	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -289,7 +404,7 @@ func (x *CommitResultsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResultsRequest.ProtoReflect.Descriptor instead.
 func (*CommitResultsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_stream_service_proto_rawDescGZIP(), []int{4}
+	return file_millrace_work_v1_stream_service_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *CommitResultsRequest) GetProof() *LeaseProof {
@@ -336,7 +451,7 @@ type CommitResultsResponse struct {
 
 func (x *CommitResultsResponse) Reset() {
 	*x = CommitResultsResponse{}
-	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[5]
+	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -348,7 +463,7 @@ func (x *CommitResultsResponse) String() string {
 func (*CommitResultsResponse) ProtoMessage() {}
 
 func (x *CommitResultsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[5]
+	mi := &file_millrace_work_v1_stream_service_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -361,20 +476,32 @@ func (x *CommitResultsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResultsResponse.ProtoReflect.Descriptor instead.
 func (*CommitResultsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_stream_service_proto_rawDescGZIP(), []int{5}
+	return file_millrace_work_v1_stream_service_proto_rawDescGZIP(), []int{6}
 }
 
 var File_millrace_work_v1_stream_service_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_stream_service_proto_rawDesc = "" +
 	"\n" +
-	"%millrace/work/v1/stream_service.proto\x12\x10millrace.work.v1\x1a$millrace/work/v1/store_service.proto\"b\n" +
+	"%millrace/work/v1/stream_service.proto\x12\x10millrace.work.v1\x1a$millrace/work/v1/store_service.proto\"\x85\x01\n" +
 	"\x10ReadInputRequest\x122\n" +
 	"\x05proof\x18\x01 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05proof\x12\x1a\n" +
-	"\bposition\x18\x02 \x01(\x03R\bposition\"U\n" +
+	"\bposition\x18\x02 \x01(\x03R\bposition\x12!\n" +
+	"\fskips_damage\x18\x03 \x01(\bR\vskipsDamage\"\xd9\x01\n" +
 	"\x11ReadInputResponse\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12,\n" +
-	"\x12producers_may_wait\x18\x02 \x01(\bR\x10producersMayWait\"G\n" +
+	"\x12producers_may_wait\x18\x02 \x01(\bR\x10producersMayWait\x124\n" +
+	"\x06append\x18\x03 \x01(\v2\x1c.millrace.work.v1.AppendInfoR\x06append\x12#\n" +
+	"\rskipped_bytes\x18\x04 \x01(\x03R\fskippedBytes\x12'\n" +
+	"\x0fskipped_records\x18\x05 \x01(\tR\x0eskippedRecords\"\xa2\x01\n" +
+	"\n" +
+	"AppendInfo\x12\x1a\n" +
+	"\bproducer\x18\x01 \x01(\tR\bproducer\x12#\n" +
+	"\rfrom_position\x18\x02 \x01(\x03R\ffromPosition\x12\x1f\n" +
+	"\vto_position\x18\x03 \x01(\x03R\n" +
+	"toPosition\x12\x1c\n" +
+	"\ttruncated\x18\x04 \x01(\bR\ttruncated\x12\x14\n" +
+	"\x05bytes\x18\x05 \x01(\x03R\x05bytes\"G\n" +
 	"\x11GetOffsetsRequest\x122\n" +
 	"\x05proof\x18\x01 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05proof\"\x7f\n" +
 	"\x12GetOffsetsResponse\x12#\n" +
@@ -407,31 +534,33 @@ func file_millrace_work_v1_stream_service_proto_rawDescGZIP() []byte {
 	return file_millrace_work_v1_stream_service_proto_rawDescData
 }
 
-var file_millrace_work_v1_stream_service_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_millrace_work_v1_stream_service_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_millrace_work_v1_stream_service_proto_goTypes = []any{
 	(*ReadInputRequest)(nil),      // 0: millrace.work.v1.ReadInputRequest
 	(*ReadInputResponse)(nil),     // 1: millrace.work.v1.ReadInputResponse
-	(*GetOffsetsRequest)(nil),     // 2: millrace.work.v1.GetOffsetsRequest
-	(*GetOffsetsResponse)(nil),    // 3: millrace.work.v1.GetOffsetsResponse
-	(*CommitResultsRequest)(nil),  // 4: millrace.work.v1.CommitResultsRequest
-	(*CommitResultsResponse)(nil), // 5: millrace.work.v1.CommitResultsResponse
-	(*LeaseProof)(nil),            // 6: millrace.work.v1.LeaseProof
+	(*AppendInfo)(nil),            // 2: millrace.work.v1.AppendInfo
+	(*GetOffsetsRequest)(nil),     // 3: millrace.work.v1.GetOffsetsRequest
+	(*GetOffsetsResponse)(nil),    // 4: millrace.work.v1.GetOffsetsResponse
+	(*CommitResultsRequest)(nil),  // 5: millrace.work.v1.CommitResultsRequest
+	(*CommitResultsResponse)(nil), // 6: millrace.work.v1.CommitResultsResponse
+	(*LeaseProof)(nil),            // 7: millrace.work.v1.LeaseProof
 }
 var file_millrace_work_v1_stream_service_proto_depIdxs = []int32{
-	6, // 0: millrace.work.v1.ReadInputRequest.proof:type_name -> millrace.work.v1.LeaseProof
-	6, // 1: millrace.work.v1.GetOffsetsRequest.proof:type_name -> millrace.work.v1.LeaseProof
-	6, // 2: millrace.work.v1.CommitResultsRequest.proof:type_name -> millrace.work.v1.LeaseProof
-	0, // 3: millrace.work.v1.StreamService.ReadInput:input_type -> millrace.work.v1.ReadInputRequest
-	2, // 4: millrace.work.v1.StreamService.GetOffsets:input_type -> millrace.work.v1.GetOffsetsRequest
-	4, // 5: millrace.work.v1.StreamService.CommitResults:input_type -> millrace.work.v1.CommitResultsRequest
-	1, // 6: millrace.work.v1.StreamService.ReadInput:output_type -> millrace.work.v1.ReadInputResponse
-	3, // 7: millrace.work.v1.StreamService.GetOffsets:output_type -> millrace.work.v1.GetOffsetsResponse
-	5, // 8: millrace.work.v1.StreamService.CommitResults:output_type -> millrace.work.v1.CommitResultsResponse
-	6, // [6:9] is the sub-list for method output_type
-	3, // [3:6] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	7, // 0: millrace.work.v1.ReadInputRequest.proof:type_name -> millrace.work.v1.LeaseProof
+	2, // 1: millrace.work.v1.ReadInputResponse.append:type_name -> millrace.work.v1.AppendInfo
+	7, // 2: millrace.work.v1.GetOffsetsRequest.proof:type_name -> millrace.work.v1.LeaseProof
+	7, // 3: millrace.work.v1.CommitResultsRequest.proof:type_name -> millrace.work.v1.LeaseProof
+	0, // 4: millrace.work.v1.StreamService.ReadInput:input_type -> millrace.work.v1.ReadInputRequest
+	3, // 5: millrace.work.v1.StreamService.GetOffsets:input_type -> millrace.work.v1.GetOffsetsRequest
+	5, // 6: millrace.work.v1.StreamService.CommitResults:input_type -> millrace.work.v1.CommitResultsRequest
+	1, // 7: millrace.work.v1.StreamService.ReadInput:output_type -> millrace.work.v1.ReadInputResponse
+	4, // 8: millrace.work.v1.StreamService.GetOffsets:output_type -> millrace.work.v1.GetOffsetsResponse
+	6, // 9: millrace.work.v1.StreamService.CommitResults:output_type -> millrace.work.v1.CommitResultsResponse
+	7, // [7:10] is the sub-list for method output_type
+	4, // [4:7] is the sub-list for method input_type
+	4, // [4:4] is the sub-list for extension type_name
+	4, // [4:4] is the sub-list for extension extendee
+	0, // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_stream_service_proto_init() }
@@ -440,14 +569,14 @@ func file_millrace_work_v1_stream_service_proto_init() {
 		return
 	}
 	file_millrace_work_v1_store_service_proto_init()
-	file_millrace_work_v1_stream_service_proto_msgTypes[4].OneofWrappers = []any{}
+	file_millrace_work_v1_stream_service_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_stream_service_proto_rawDesc), len(file_millrace_work_v1_stream_service_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

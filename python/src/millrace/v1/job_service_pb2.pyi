@@ -291,20 +291,22 @@ class StartJobResponse(_message.Message):
     def __init__(self, job: _Optional[_Union[Job, _Mapping]] = ...) -> None: ...
 
 class AppendRequest(_message.Message):
-    __slots__ = ("id", "producer", "from_position", "to_position", "data", "last")
+    __slots__ = ("id", "producer", "from_position", "to_position", "data", "last", "truncated")
     ID_FIELD_NUMBER: _ClassVar[int]
     PRODUCER_FIELD_NUMBER: _ClassVar[int]
     FROM_POSITION_FIELD_NUMBER: _ClassVar[int]
     TO_POSITION_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
+    TRUNCATED_FIELD_NUMBER: _ClassVar[int]
     id: str
     producer: str
     from_position: int
     to_position: int
     data: bytes
     last: bool
-    def __init__(self, id: _Optional[str] = ..., producer: _Optional[str] = ..., from_position: _Optional[int] = ..., to_position: _Optional[int] = ..., data: _Optional[bytes] = ..., last: bool = ...) -> None: ...
+    truncated: bool
+    def __init__(self, id: _Optional[str] = ..., producer: _Optional[str] = ..., from_position: _Optional[int] = ..., to_position: _Optional[int] = ..., data: _Optional[bytes] = ..., last: bool = ..., truncated: bool = ...) -> None: ...
 
 class AppendResponse(_message.Message):
     __slots__ = ("position",)

@@ -1,7 +1,9 @@
 package api
 
 import (
+	"bytes"
 	"context"
+	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -35,7 +37,7 @@ func (c *Client) Producer(ctx context.Context, id, name string) (*Producer, erro
 // Position returns the position that the producer's latest successful append has reached.
 func (p *Producer) Position() int64 { return p.position }
 
-// Append sends whole lines, of at most [MaxAppendBytes] in total, and moves the producer to a position, which must be
+// Append sends whole records, of at most [MaxAppendBytes] in total, and moves the producer to a position, which must be
 // greater than its current one. When Append returns nil, the lines are durable. It does nothing if there are no lines.
 //
 // Append waits during an outage and while the stream's backlog is full, and reports that to the [OnWait] callback. If
@@ -47,6 +49,14 @@ func (p *Producer) Append(ctx context.Context, lines []byte, position int64) err
 		return nil
 	}
 	return p.call(ctx, &pb.AppendRequest{FromPosition: p.position, ToPosition: position, Data: lines})
+}
+
+// AppendTruncated is like [Producer.Append], for one record that is too long to send. It sends the record's beginning, which
+// the stream keeps as a dead letter.
+func (p *Producer) AppendTruncated(ctx context.Context, record []byte, position int64) error {
+	beginning := bytes.TrimSuffix(record[:min(len(record), MaxAppendBytes-1)], []byte("\n"))
+	data := slices.Concat(beginning, []byte("\n"))
+	return p.call(ctx, &pb.AppendRequest{FromPosition: p.position, ToPosition: position, Data: data, Truncated: true})
 }
 
 // EndInput ends the stream's input, for all of its producers. The job then closes its windows, and is done.

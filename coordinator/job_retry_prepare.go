@@ -36,6 +36,7 @@ type preparedRetry struct {
 	stages               []*workpb.StagePlan
 	wasJobUnfinished     bool
 	reusesExistingPlan   bool // the job ended with finished batches
+	mayPlanStreamAgain   bool // see state.Job.MayPlanStreamAgain
 	hasIncompleteUploads bool // the job ended during an upload
 }
 
@@ -58,6 +59,7 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 			return nil, err
 		}
 		retry.reusesExistingPlan = !retry.wasJobUnfinished && job.HasReusableProgress()
+		retry.mayPlanStreamAgain = job.MayPlanStreamAgain()
 		retry.hasIncompleteUploads = !retry.wasJobUnfinished && job.AwaitsUploads
 		retry.stages = job.Plan.GetStages()
 		if job.FailedRetryProgress != nil {
@@ -91,6 +93,10 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 	if !addsUploads && proto.Equal(spec, old.Spec) {
 		return retry, nil
 	}
+	plansAgain := retry.mayPlanStreamAgain && len(jobspec.ChangedReadingOptions(old.Spec, spec)) > 0
+	if plansAgain {
+		retry.reusesExistingPlan = false
+	}
 	revised := &pb.SubmitJobRequest{Spec: spec, Uploads: uploads, User: r.GetUser()}
 	if err := l.checkJobChangesForRetry(ctx, retry, old, revised); err != nil {
 		return nil, rpc.RenameFields(err, toRequestField)
@@ -101,6 +107,7 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 	retry.changedCodeFiles = slices.Compact(slices.Sorted(slices.Values(changedCode)))
 	retry.Revision, retry.encodedLargeSpecFields = wire.BuildJobRevision(retry.settings, spec, uploads)
 	retry.Revision.AwaitsUploads = addsUploads || retry.hasIncompleteUploads
+	retry.Revision.PlansAgain = plansAgain
 	settings := retry.Revision.Settings
 	settings.FormerSecrets = collectReplacedSecrets(settings.FormerSecrets, old.Spec, spec)
 
@@ -153,7 +160,11 @@ func (l *leader) checkJobChangesForRetry(ctx context.Context, retry *preparedRet
 	needsOwner := len(r.Uploads) > len(old.Uploads) || len(jobspec.OwnerOnlyChanges(old.Spec, r.Spec)) > 0
 	limitConflict := jobspec.NewLimitsByStep(r.Spec).FindConflict(retry.stages)
 	planChanges := jobspec.ChangesRequiringReplan(old.Spec, r.Spec)
+	readingChanges := jobspec.ChangedReadingOptions(old.Spec, r.Spec)
 	switch {
+	case len(readingChanges) > 0 && !retry.mayPlanStreamAgain:
+		return rpc.InvalidFieldf("spec."+readingChanges[0], "a retry can change %s only for a stream that has processed nothing: "+
+			"leave it out, or start a new job", readingChanges[0])
 	case needsOwner && !isOwner:
 		return rpc.Errorf(api.Forbidden, "only its owner, %q, may change the variables, the code or the labels of job %s: retry it without these changes", retry.settings.User, name)
 	case len(planChanges) > 0 && retry.reusesExistingPlan:

@@ -63,7 +63,9 @@ func (l *leader) streamDeadLetters(ctx context.Context, id model.JobID, request 
 		buffer:                &reader.buffer,
 	}
 
+	var input []state.OutputSpan
 	parts, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) ([]deadLetterOutput, error) {
+		input = unplannedInput(job)
 		r.endPosition = job.DeadLetters.PositionCount
 		r.retriedPositions.List = slices.Clone(job.RetriedDeadLetters.List)
 		if r.deadLetterListVersion == nil {
@@ -73,6 +75,9 @@ func (l *leader) streamDeadLetters(ctx context.Context, id model.JobID, request 
 	})
 	if err != nil {
 		return err
+	}
+	if len(input) > 0 {
+		return r.sendInput(ctx, input)
 	}
 
 	for len(parts) > 0 {

@@ -69,6 +69,7 @@ func (s *jobService) Append(ctx context.Context, r *pb.AppendRequest) (*pb.Appen
 	}
 	if event.HasData {
 		write.content = bytes.NewReader(r.GetData())
+		write.infoFrame = encodeAppendInfo(r)
 	}
 
 	if err := l.writeToQueue(ctx, write); api.CodeOf(err) == api.Full {
@@ -107,7 +108,8 @@ func checkAppend(r *pb.AppendRequest) error {
 		return rpc.InvalidFieldf("producer", "producer has %d bytes; it must be a name of 1 to %d bytes that stays the same when the producer restarts",
 			len(r.GetProducer()), maxProducerNameBytes)
 	case len(data) > api.MaxAppendBytes:
-		return rpc.InvalidFieldf("data", "data has %d bytes; at most %d are allowed, so divide the records among several calls", len(data), api.MaxAppendBytes)
+		return rpc.InvalidFieldf("data", "data has %d bytes; at most %d are allowed, so divide the records among several calls. "+
+			"For a single record that is longer, send its beginning and set truncated", len(data), api.MaxAppendBytes)
 	case len(data) > 0 && data[len(data)-1] != '\n':
 		return rpc.InvalidFieldf("data", "data must be whole lines, but doesn't end in a newline: keep the incomplete line for the next call")
 	case len(data) > 0 && to <= from, r.GetLast() && to < from:
@@ -121,6 +123,9 @@ func hashAppend(r *pb.AppendRequest) []byte {
 	h := sha256.New()
 	fmt.Fprintln(h, r.GetFromPosition(), r.GetToPosition(), r.GetLast())
 	h.Write(r.GetData())
+	if r.GetTruncated() {
+		h.Write([]byte{0}) // no data ends like this
+	}
 	return h.Sum(nil)
 }
 
@@ -131,7 +136,11 @@ func (l *leader) explainAppendResponse(r *pb.AppendRequest, response *ledger.Res
 	case ledger.ResponseTakesNoAppends:
 		return rpc.InvalidFieldf("id", "job %s takes no appends: submit a job with source.stdin and follow for that", r.GetId())
 	case ledger.ResponseJobEnded:
-		return rpc.Errorf(api.Conflict, "job %s has ended (%s), so nothing was appended: retry the job if it has failed, or submit a new one",
+		if view, err := l.buildJobView(job.ID); err == nil && view.GetState() == pb.JobState_JOB_STATE_FAILED {
+			return rpc.Errorf(api.Conflict, "job %s has failed, so nothing was appended: retry it, or submit a new one. Its error: %s",
+				r.GetId(), view.GetFailure().GetMessage())
+		}
+		return rpc.Errorf(api.Conflict, "job %s has ended (%s), so nothing was appended: retry the job if it was cancelled, or submit a new one",
 			r.GetId(), formatEnum(job.ClientVisibleState()))
 	case ledger.ResponseInputEnded:
 		return rpc.Errorf(api.Conflict, "a producer has ended the input of job %s, so nothing was appended: submit a new job", r.GetId())
@@ -180,14 +189,16 @@ func (s *streamService) ReadInput(r *workpb.ReadInputRequest, stream grpc.Server
 		owner, _ := stored.(ownership)
 		buffer := frameBuffer{budget: l.c.dataTransferMemory, caller: "the streams of " + owner.user}
 		defer buffer.release()
-		cursor := &queueCursor{c: l.c, buffer: &buffer, position: model.Position(r.GetPosition())}
-		send := func(data []byte, _ bool) error { return stream.Send(&workpb.ReadInputResponse{Data: data}) }
+		sender := &inputSender{
+			l: l, job: id, lease: model.FenceFromProto(r.GetProof().GetFence()), skipsDamage: r.GetSkipsDamage(),
+			buffer: &buffer, send: stream.Send, position: model.Position(r.GetPosition()),
+		}
 
 		for {
 			buffer.release() // other streams may be waiting for the memory
 			var hasEnded, mayProducersBeWaiting bool
 			entries, err := runOnEventLoopUnthrottled(ctx, l, func() (entries []state.OutputSpan, err error) {
-				entries, hasEnded, err = l.inputAt(id, model.FenceFromProto(r.GetProof().GetFence()), cursor.position)
+				entries, hasEnded, err = l.inputAt(id, sender.lease, sender.position)
 				mayProducersBeWaiting = err == nil && l.mayProducersBeWaiting(id)
 				return entries, err
 			})
@@ -195,8 +206,10 @@ func (s *streamService) ReadInput(r *workpb.ReadInputRequest, stream grpc.Server
 			case err != nil:
 				return err
 			case len(entries) > 0:
-				if err := cursor.sendEntries(ctx, entries, send); err != nil {
-					return err
+				for _, entry := range entries {
+					if err := sender.sendEntry(ctx, entry); err != nil {
+						return err
+					}
 				}
 				continue
 			case hasEnded:

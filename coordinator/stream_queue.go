@@ -38,6 +38,8 @@ type queueWrite struct {
 	queue int
 	// content is the entry's data, or nil if the request has none.
 	content io.Reader
+	// infoFrame is stored before the content, and doesn't count toward the queue's positions. It may be nil.
+	infoFrame []byte
 	// check and apply run on the event loop. The former only predicts the ledger's response, and the latter passes the
 	// stored content to the ledger.
 	check func() *ledger.Response
@@ -74,7 +76,7 @@ func (l *leader) writeToQueue(ctx context.Context, w queueWrite) error {
 		}
 
 		var err error
-		if data, err = l.storeQueueEntry(ctx, w.job, w.queue, w.content); err != nil {
+		if data, err = l.storeQueueEntry(ctx, w); err != nil {
 			return err
 		}
 	}
@@ -84,11 +86,11 @@ func (l *leader) writeToQueue(ctx context.Context, w queueWrite) error {
 	return err
 }
 
-// storeQueueEntry converts content to an output, which is inline if it is small, and otherwise a new object.
-func (l *leader) storeQueueEntry(ctx context.Context, id model.JobID, queue int, content io.Reader) (*workpb.Output, error) {
-	counted := &io.LimitedReader{R: content, N: math.MaxInt64}
+// storeQueueEntry converts a request's content to an output, which is inline if it is small, and otherwise a new object.
+func (l *leader) storeQueueEntry(ctx context.Context, w queueWrite) (*workpb.Output, error) {
+	counted := &io.LimitedReader{R: w.content, N: math.MaxInt64}
 	size := func() int64 { return math.MaxInt64 - counted.N }
-	frames := jobdata.NewUploadEncoder(counted)
+	frames := io.MultiReader(bytes.NewReader(w.infoFrame), jobdata.NewUploadEncoder(counted))
 	head, err := io.ReadAll(io.LimitReader(frames, maxInlineEntryBytes+1))
 	if err != nil {
 		return nil, err
@@ -97,7 +99,7 @@ func (l *leader) storeQueueEntry(ctx context.Context, id model.JobID, queue int,
 		return &workpb.Output{Bytes: size(), BatchCount: 1, InlineData: bytes.Clone(head)}, nil
 	}
 
-	object := jobdata.OutputName(model.Range{Job: id, Stage: queue}.Proto(), l.leaderTermFence.Proto()) + "-" + rand.Text()
+	object := jobdata.OutputName(model.Range{Job: w.job, Stage: w.queue}.Proto(), l.leaderTermFence.Proto()) + "-" + rand.Text()
 	err = l.c.config.Store.Create(ctx, object, io.MultiReader(bytes.NewReader(head), frames))
 	if isDiskFullError(err) {
 		return nil, errNoRoomInStore
@@ -105,10 +107,11 @@ func (l *leader) storeQueueEntry(ctx context.Context, id model.JobID, queue int,
 	if err != nil {
 		return nil, retryableStoreError(err)
 	}
-	return &workpb.Output{Bytes: size(), BatchCount: 1, Object: object, ObjectBytes: jobdata.UploadObjectBytes(size())}, nil
+	objectBytes := int64(len(w.infoFrame)) + jobdata.UploadObjectBytes(size())
+	return &workpb.Output{Bytes: size(), BatchCount: 1, Object: object, ObjectBytes: objectBytes}, nil
 }
 
-// queueCursor is a reader's position in a queue.
+// queueCursor is a reader's position in the queue of results.
 type queueCursor struct {
 	c        *Coordinator
 	buffer   *frameBuffer
@@ -116,7 +119,7 @@ type queueCursor struct {
 }
 
 // sendEntries passes the bytes of entries from the cursor's position on to send, in chunks of at most maxChunkBytes. A
-// chunk belongs to one append or commit, and isLast says whether it ends that. The cursor is past a chunk when send
+// chunk belongs to one commit, and isLast says whether it ends that. The cursor is past a chunk when send
 // receives it.
 func (q *queueCursor) sendEntries(ctx context.Context, entries []state.OutputSpan, send func(chunk []byte, isLast bool) error) error {
 	var chunk []byte

@@ -190,9 +190,6 @@ func (l *leader) streamQueueNotes(job *state.Job) (notes []*pb.Note) {
 	if entry := l.getOrCreateJobEntry(job.ID); l.now < entry.producersWaitUntil {
 		notes = append(notes, entry.appendRefusal)
 	}
-	if len(job.Producers) > 1 && job.Plan.GetFormat() == pb.Format_FORMAT_CSV {
-		notes = append(notes, note.StreamSharedCSV.New())
-	}
 	for earlier := range l.ledger.State().JobsUsingBookmark(job.Settings) {
 		if earlier.Phase.HasEnded() && earlier.StreamResults.Len() > 0 {
 			notes = append(notes, note.StreamEarlierResults.New("job", l.idCodec.format(earlier.ID)))

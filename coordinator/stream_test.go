@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
@@ -15,10 +16,12 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
@@ -698,17 +701,109 @@ func TestStreamResults_OfEarlierJobAreNamedUntilConfirmed(t *testing.T) {
 	})
 }
 
-func TestAppend_WarnsIfProducersShareCSV(t *testing.T) {
-	withCoordinator(t, Config{}, func(w *testCoordinator) {
-		id := must.Get(w.client.Submit(w.ctx, newSpec(takesAppends), "")).GetId()
-		plan := newPlan(1)
-		plan.Format = pb.Format_FORMAT_CSV
-		w.attachStreamWorker("w1").reportPlan(plan)
-		for i, name := range []string{"a", "b"} {
-			must.OK(t, must.Get(w.client.Producer(w.ctx, id, name)).Append(w.ctx, []byte("x,y\n"), 1))
-			if got := w.hasNote(id, note.StreamSharedCSV); got != (i > 0) {
-				t.Errorf("with %d producers, the job warns: %v", i+1, got)
+// damageInput appends a small record, a large one that gets its own object, and another small one. It then changes that object.
+func damageInput(w *testCoordinator, s store.Store, id string, change func([]byte) []byte) {
+	a, b := must.Get(w.client.Producer(w.ctx, id, "a")), must.Get(w.client.Producer(w.ctx, id, "b"))
+	must.OK(w, a.Append(w.ctx, []byte("a1\n"), 5), b.Append(w.ctx, []byte("b1\n"), 7))
+	must.OK(w, b.Append(w.ctx, []byte(numberedLines(0, 200_000)), 9), a.Append(w.ctx, []byte("a2\n"), 6))
+	changeInputObject(w, s, change)
+}
+
+// changeInputObject replaces the only object of appended input. A nil result deletes it.
+func changeInputObject(w *testCoordinator, s store.Store, change func([]byte) []byte) {
+	var objects []store.Object
+	for object, err := range s.List(w.ctx, fmt.Sprintf("jobs/1/stage-%d/", jobdata.StreamInputStage), "") {
+		must.OK(w, err)
+		objects = append(objects, object)
+	}
+	if len(objects) != 1 {
+		w.Fatalf("the input has the objects %v", objects)
+	}
+	name := objects[0].Name
+	data := change(must.Get(store.ReadAll(w.ctx, s, name, 0, -1)))
+	must.OK(w, s.Delete(w.ctx, name))
+	if data != nil {
+		must.OK(w, s.Create(w.ctx, name, bytes.NewReader(data)))
+	}
+}
+
+func TestReadInput_NamesDamagedRecords(t *testing.T) {
+	for name, change := range map[string]func([]byte) []byte{
+		"missing":   func([]byte) []byte { return nil },
+		"empty":     func(data []byte) []byte { return data[:0] },
+		"truncated": func(data []byte) []byte { return data[:len(data)/2] },
+		"corrupt":   func(data []byte) []byte { data[len(data)/2] ^= 1; return data },
+	} {
+		s := store.NewMemory()
+		withCoordinator(t, durableConfig(s, firstAddress), func(w *testCoordinator) {
+			d := w.attachStreamWorker("w1").startStream(takesAppends)
+			damageInput(w, s, d.id, change)
+
+			const lost = `(those of producer "b" from position 7 to 9)`
+			got, err := d.readInput(w, 0)
+			if got != "a1\nb1\n" || err == nil || !note.InputDamaged.Is(api.AsError(err).Note) || !strings.Contains(err.Error(), lost) {
+				w.Errorf("%s: got %.20q and %v", name, got, err)
 			}
+
+			request := &workpb.ReadInputRequest{Proof: d.proof(), Position: 6, SkipsDamage: true}
+			stream := must.Get(workpb.NewStreamServiceClient(w.conn).ReadInput(w.ctx, request))
+			gap, next := must.Get(stream.Recv()), must.Get(stream.Recv())
+			if gap.SkippedBytes != int64(len(numberedLines(0, 200_000))) || !strings.Contains(gap.SkippedRecords, lost) || string(next.Data) != "a2\n" {
+				w.Errorf("%s: got %v, and then %v", name, gap, next)
+			}
+		})
+	}
+}
+
+// The appends before the damage are still read, so they must not be sent again.
+func TestReadInput_NamesOnlyDamagedPartOfSpill(t *testing.T) {
+	s := store.NewMemory()
+	withCoordinator(t, durableConfig(s, firstAddress), func(w *testCoordinator) {
+		d := w.attachStreamWorker("w1").startStream(takesAppends)
+		producers := []*api.Producer{must.Get(w.client.Producer(w.ctx, d.id, "a")), must.Get(w.client.Producer(w.ctx, d.id, "b"))}
+		lines := numberedLines(0, 60_000)
+		count := state.MaxInlineGroupBytes/len(lines) + 1
+		for i := range count {
+			must.OK(w, producers[i%2].Append(w.ctx, []byte(lines), int64(i+1)))
+		}
+		time.Sleep(time.Second) // the spill ends
+		changeInputObject(w, s, func(data []byte) []byte { return data[:len(data)-100] })
+
+		got, err := d.readInput(w, 0)
+		lost := fmt.Sprintf("(those of producer %q from position %d to %d)", []string{"b", "a"}[count%2], count-2, count)
+		if got != strings.Repeat(lines, count-1) || err == nil || !strings.Contains(err.Error(), lost) {
+			w.Errorf("got %d bytes and %v, want %s", len(got), err, lost)
+		}
+	})
+}
+
+// briefOutageStore fails the next read of appended input with each error that it is sent.
+type briefOutageStore struct {
+	store.Store
+	faults chan error
+}
+
+func (s briefOutageStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	if len(s.faults) > 0 && strings.Contains(name, fmt.Sprint("stage-", jobdata.StreamInputStage)) {
+		return nil, <-s.faults
+	}
+	return s.Store.Read(ctx, name, offset, length)
+}
+
+func TestReadInput_OutageIsNoDamage(t *testing.T) {
+	s := briefOutageStore{store.NewMemory(), make(chan error, 1)}
+	withCoordinator(t, durableConfig(s, firstAddress), func(w *testCoordinator) {
+		d := w.attachStreamWorker("w1").startStream(takesAppends)
+		lines := numberedLines(0, 200_000)
+		must.OK(w, must.Get(w.client.Producer(w.ctx, d.id, "p")).Append(w.ctx, []byte(lines), 1))
+
+		s.faults <- io.ErrClosedPipe
+		if _, err := d.readInput(w, 0); api.CodeOf(err) != api.Unavailable {
+			w.Errorf("got %v while the store is unreachable", err)
+		}
+		s.faults <- store.ErrMissing
+		if got, err := d.readInput(w, 0); got != lines || err != nil {
+			w.Errorf("got %d bytes and %v after the object was missing once", len(got), err)
 		}
 	})
 }

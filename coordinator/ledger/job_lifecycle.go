@@ -277,8 +277,8 @@ func (l *Ledger) isResumable(job *job) bool {
 	case job.IsResultConsumedOnRead(), job.PlanOnly:
 		return false
 	case job.oldestOpenStage().isUnbounded():
-		// A stream can be continued only if it has a plan, which holds its start position and its column types.
-		return job.Plan != nil
+		// A stream's plan holds its start position and its column types. Without one, a retry plans the stream again.
+		return job.Plan != nil || !job.AwaitsUploads && job.Settings.ContinuedJob == 0 && job.Settings.WriterJob == 0
 	case job.Settings.ContinuedJob != 0 && job.Plan == nil:
 		// The job continues an earlier job and has no plan yet. Retrying it would drop the earlier job's progress.
 		return false

@@ -16,7 +16,7 @@ import (
 // bytes for the job, and a record passes through them in four steps:
 //
 //  1. A producer appends it to the input queue. One fact holds the data and the producer's new position.
-//  2. The driver reads the input queue, as it would read a file. Each checkpoint deletes the input that it covers.
+//  2. The driver reads the input queue, one append at a time. Each checkpoint deletes the input that it covers.
 //  3. The driver commits its results to the results queue. One fact holds the results and the driver's offsets.
 //  4. A client reads the results queue, saves what it has read, and confirms it, which deletes those results.
 //

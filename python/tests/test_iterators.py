@@ -94,6 +94,13 @@ def test_each_result_arrives_before_the_next_item(place):
     assert data.run.stats["job"]["state"] == "JOB_STATE_DONE"
 
 
+def test_a_long_item_does_not_end_the_stream(place):
+    items = ({"s": "x" * size} for size in (1, 20 << 20, 2))
+    data = place.follow(items, max_bad=1).sql("SELECT length(s) AS n FROM input")
+    assert list(data) == [{"n": 1}, {"n": 2}]
+    assert len(data.bad) == 1
+
+
 def test_the_end_of_the_items_closes_windows(place):
     counts = place.follow({"ts": at(minute)} for minute in (0, 0, 1)).sql(PER_MINUTE)
     assert list(counts) == [{"minute": at(0), "n": 2}, {"minute": at(1), "n": 1}]

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -96,7 +97,7 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 func (a *Agent) openStreamSource(ctx context.Context, spec *pb.Source, acceptsInputs bool) (sources.Source, error) {
 	if spec.GetStdin() {
 		if a.config.Console == nil || a.config.Console.Stdin == nil {
-			return a.appendedInput(remote.LeaseFromContext(ctx)), nil
+			return a.appendedInput(remote.LeaseFromContext(ctx), spec), nil
 		}
 		return a.config.Console.Stdin, nil
 	}
@@ -166,6 +167,7 @@ func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec, hooks p
 		return nil, err
 	}
 	saveSample := func(text []byte, name string) error {
+		text = sources.WithoutLongLines(text, source.MaxRecordBytes(spec.GetSource()))
 		start.Sample = text
 		start.InputName = cmp.Or(name, "the input")
 		_, unpacked := jobspec.CutCompressionSuffix(name)

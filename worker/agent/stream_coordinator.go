@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sleep"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -58,9 +59,10 @@ func (a *Agent) confirmDriverLease(ctx context.Context) error {
 }
 
 // appendedInput returns the source of the stream to which a lease belongs.
-func (a *Agent) appendedInput(lease *workpb.LeaseProof) sources.Source {
+func (a *Agent) appendedInput(lease *workpb.LeaseProof, spec *pb.Source) sources.Source {
 	read := func(ctx context.Context, position int64, receive func(sources.InputMessage) error) error {
-		input := &inputReader{request: &workpb.ReadInputRequest{Proof: lease, Position: position}, receive: receive}
+		request := &workpb.ReadInputRequest{Proof: lease, Position: position, SkipsDamage: spec.GetOnGap() == pb.Gap_GAP_SKIP}
+		input := &inputReader{request: request, receive: receive}
 		readOnce := func(service workpb.StreamServiceClient) error { return input.readOnce(ctx, service) }
 		for input.endErr == nil {
 			if err := a.callStreamService(ctx, readOnce); err != nil {
@@ -79,7 +81,7 @@ func (a *Agent) appendedInput(lease *workpb.LeaseProof) sources.Source {
 type inputReader struct {
 	request *workpb.ReadInputRequest // has the next position
 	receive func(sources.InputMessage) error
-	endErr  error // io.EOF at the end of the input, or the error of receive
+	endErr  error // io.EOF at the end of the input, or an error that no further call can cure
 }
 
 // readOnce makes one call. It returns the call's error only if no data has arrived. A call that breaks later is simply
@@ -97,13 +99,18 @@ func (r *inputReader) readOnce(ctx context.Context, service workpb.StreamService
 		switch {
 		case err == io.EOF:
 			r.endErr = io.EOF
+		case err != nil && note.InputDamaged.Is(api.AsError(err).Note):
+			r.endErr = processor.FatalWithNote(api.AsError(err).Note)
 		case err != nil && isFirst:
 			return err
 		case err != nil:
 			return nil
 		default:
-			r.request.Position += int64(len(message.GetData()))
-			r.endErr = r.receive(sources.InputMessage{Text: message.GetData(), MayProducersBeWaiting: message.GetProducersMayWait()})
+			r.request.Position += int64(len(message.GetData())) + message.GetSkippedBytes()
+			r.endErr = r.receive(sources.InputMessage{
+				Text: message.GetData(), Append: message.GetAppend(), MayProducersBeWaiting: message.GetProducersMayWait(),
+				SkippedBytes: message.GetSkippedBytes(), SkippedRecords: message.GetSkippedRecords(),
+			})
 		}
 	}
 	return nil

@@ -48,7 +48,7 @@ func (job *Job) applyJobReopened(f *facts.JobReopened) error {
 
 	// These depend on job.Failure, which is cleared below.
 	wasInterrupted := job.Failure.GetWasInterrupted()
-	hasProgress := job.HasReusableProgress()
+	hasProgress := job.HasReusableProgress() && !f.Revision.GetPlansAgain()
 	wasSendingResult := job.IsSendingResult()
 
 	// A job that already has a result saves it, so that a failed retry can be rolled back.
@@ -168,7 +168,8 @@ func (job *Job) revisedPlan(p *workpb.Plan, r *facts.JobRevision) *workpb.Plan {
 // IsStreamAwaitingRetry reports whether the job is a failed stream that a retry can continue. Such a job doesn't
 // expire.
 func (job *Job) IsStreamAwaitingRetry() bool {
-	return job.Settings.IsStream && job.Phase == PhaseFailed && job.IsResumable
+	hasSomethingToLose := job.Plan != nil || job.StreamInput.Len() > 0
+	return job.Settings.IsStream && job.Phase == PhaseFailed && job.IsResumable && hasSomethingToLose
 }
 
 // RetryNumber returns a counter that increases whenever a retry plans the job again.

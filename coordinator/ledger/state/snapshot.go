@@ -139,7 +139,9 @@ func (q *StreamQueue) toProto() *facts.StreamQueue {
 	if q.Start == 0 && q.End == 0 {
 		return nil
 	}
-	return &facts.StreamQueue{Start: int64(q.Start), End: int64(q.End), Entries: outputSpansToProto(q.Entries)}
+	return &facts.StreamQueue{
+		Start: int64(q.Start), End: int64(q.End), Entries: outputSpansToProto(q.Entries), ProducerRanges: slices.Clone(q.ProducerRanges),
+	}
 }
 
 func (p PauseClock) toProto() *facts.PauseClock {

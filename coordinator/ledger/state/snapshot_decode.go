@@ -3,6 +3,7 @@ package state
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/model"
@@ -155,6 +156,7 @@ func (d *snapshotDecoder) decodeStreamQueue(m *facts.StreamQueue) StreamQueue {
 		return StreamQueue{}
 	}
 	q := StreamQueue{Start: model.Position(m.Start), End: model.Position(m.End), Entries: d.decodeOutputSpans(m.Entries)}
+	q.ProducerRanges = slices.Clone(m.ProducerRanges)
 	for _, entry := range q.Entries.List {
 		q.inlineBytes += inlineEntryBytes(entry.Value)
 	}

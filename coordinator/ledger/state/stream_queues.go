@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"sort"
 
 	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/model"
@@ -29,12 +30,46 @@ type StreamQueue struct {
 	// Entries covers the positions from Start to End. An entry is one append or one commit, or several that were spilled
 	// to one object. In that case, the first entry may begin before Start.
 	Entries batching.Spans[*workpb.Output]
+	// ProducerRanges says whose records the entries of appended input contain, in the order of the entries, so that
+	// they can be sent again if an object is lost. An entry has at most one range for each producer.
+	ProducerRanges ProducerRanges
 
 	inlineBytes int64 // see InlineBytes
 }
 
+// ProducerRanges is a list of ranges, which are never modified.
+type ProducerRanges []*facts.ProducerRange
+
+// firstAfter returns the index of the first range whose entry ends after a position.
+func (ranges ProducerRanges) firstAfter(at model.Position) int {
+	return sort.Search(len(ranges), func(i int) bool { return ranges[i].EntryEnd > int64(at) })
+}
+
+// ProducersOfEntry returns the ranges of an entry. Entries from a snapshot of release 0.1.0 have none.
+func (q *StreamQueue) ProducersOfEntry(entry OutputSpan) ProducerRanges {
+	return slices.Clone(q.ProducerRanges[q.ProducerRanges.firstAfter(entry.From):q.ProducerRanges.firstAfter(entry.To)])
+}
+
+// mergeProducerRanges joins each producer's ranges in the entries that become one entry.
+func (q *StreamQueue) mergeProducerRanges(from, to model.Position) {
+	first, end := q.ProducerRanges.firstAfter(from), q.ProducerRanges.firstAfter(to)
+	var merged ProducerRanges
+	byProducer := map[string]*facts.ProducerRange{}
+	for _, r := range q.ProducerRanges[first:end] {
+		if byProducer[r.Producer] == nil {
+			byProducer[r.Producer] = &facts.ProducerRange{EntryEnd: int64(to), Producer: r.Producer, From: r.From}
+			merged = append(merged, byProducer[r.Producer])
+		}
+		byProducer[r.Producer].To = r.To
+	}
+	q.ProducerRanges = slices.Replace(q.ProducerRanges, first, end, merged...)
+}
+
 // entryOverheadBytes estimates the memory of a queue's entry or of a producer, without their data.
 const entryOverheadBytes = 400
+
+// producerRangeBytes estimates the memory of a ProducerRange.
+const producerRangeBytes = 120
 
 // Len returns the number of bytes in the queue.
 func (q *StreamQueue) Len() int64 { return int64(q.End - q.Start) }
@@ -71,6 +106,7 @@ func (q *StreamQueue) push(entry *workpb.Output) {
 func (q *StreamQueue) dropBefore(at model.Position) {
 	q.Start = max(q.Start, min(at, q.End))
 	q.removeEntries(0, q.Entries.FirstEndingAfter(q.Start))
+	q.ProducerRanges = slices.Delete(q.ProducerRanges, 0, q.ProducerRanges.firstAfter(q.Start))
 }
 
 func (q *StreamQueue) removeEntries(first, end int) {
@@ -91,6 +127,7 @@ func (q *StreamQueue) applySpill(f *facts.OutputsPacked) error {
 	q.Entries.Insert(r.From, r.To, &workpb.Output{
 		Bytes: int64(r.To - r.From), BatchCount: f.BatchCount, Object: f.Object, ObjectBytes: f.ObjectBytes,
 	})
+	q.mergeProducerRanges(r.From, r.To)
 	return nil
 }
 
@@ -108,7 +145,8 @@ func (job *Job) StreamQueue(stage int) *StreamQueue {
 // StreamMemoryBytes estimates the memory of a stream's queues and producers.
 func (job *Job) StreamMemoryBytes() int64 {
 	entries := len(job.StreamInput.Entries.List) + len(job.StreamResults.Entries.List) + len(job.Producers)
-	return job.StreamInput.inlineBytes + job.StreamResults.inlineBytes + int64(entries)*entryOverheadBytes
+	rangeBytes := int64(len(job.StreamInput.ProducerRanges)) * producerRangeBytes
+	return job.StreamInput.inlineBytes + job.StreamResults.inlineBytes + int64(entries)*entryOverheadBytes + rangeBytes
 }
 
 // Producer returns the state of a stream's producer, or nil if it has never appended.
@@ -128,6 +166,12 @@ func (job *Job) applyInputAppended(f *facts.InputAppended) error {
 		return fmt.Errorf("an append to job %d has no producer, or follows the end of the input", job.ID)
 	}
 
+	if input := &job.StreamInput; f.Data != nil {
+		input.ProducerRanges = append(input.ProducerRanges, &facts.ProducerRange{
+			EntryEnd: int64(input.End) + f.Data.Bytes,
+			Producer: f.Producer.Name, From: job.Producer(f.Producer.Name).GetPosition(), To: f.Producer.Position,
+		})
+	}
 	if i, found := job.findProducer(f.Producer.Name); found {
 		job.Producers[i] = f.Producer
 	} else {
@@ -136,6 +180,16 @@ func (job *Job) applyInputAppended(f *facts.InputAppended) error {
 	job.StreamInput.push(f.Data)
 	job.HasInputEnded = f.IsLast
 	return nil
+}
+
+// MayPlanStreamAgain reports whether a stream has processed nothing as far as the coordinator knows, so that a retry may
+// read its input in another way. If another sink has results nevertheless, the new driver continues after them.
+func (job *Job) MayPlanStreamAgain() bool {
+	hasProcessed := job.StreamInput.Start > 0 || job.StreamResults.End > 0 || job.DeadLetters.PositionCount > 0
+	for _, stage := range job.Stages[1:] {
+		hasProcessed = hasProcessed || stage.CumulativeTotals().Counters.GetRecordsIn() > 0
+	}
+	return job.Settings.IsStream && job.Settings.WriterJob == 0 && !hasProcessed
 }
 
 // WriterJob returns the first job in the chain of streams that this job replaces, or else the job's own ID.

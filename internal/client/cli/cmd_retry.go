@@ -42,7 +42,8 @@ only the missing work, on the same machine or cluster as before, and completes
 the job's original output. If the result goes to standard output, it is printed
 again from the beginning. Retrying an incremental job adds only the results for
 its dead letters, and works even after later runs. A stream continues from its
-checkpoint.
+checkpoint. If it has processed nothing yet, --format and --types make it read
+its input in another way.
 
 Without an ID, the command selects the newest job that was started in the
 working directory. If that job is running or complete, nothing is retried.

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func newEmptyInputWorkspace(t *testing.T) *workspace {
@@ -130,6 +131,46 @@ func TestStream_WaitsForValuesOfNamedColumns(t *testing.T) {
 			awaitLineWith(t, stdout, "10")
 		})
 	}
+}
+
+func TestStream_WaitsForRecordThatShowsFormat(t *testing.T) {
+	skipWithoutSQL(t)
+	const records = `{"a":41}` + "\n"
+	for name, c := range map[string]struct {
+		input, first, rest string
+		waiting            *note.Kind
+	}{
+		"a blank line in a pipe": {"-", "\n", records, note.WaitingForFormat},
+		"text in a file":         {"app", "starting up\n", records, note.WaitingForFormat},
+		"broken JSON in a file":  {"app.jsonl", "{\"a\":\n", records, note.WaitingForFormat},
+		"an open quote":          {"-", "a,s\n41,\"x\n", "y\"\n", note.WaitingForValues},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorkspace(t, map[string]string{"app": c.first, "app.jsonl": c.first})
+			cmd := w.newCommand("run", "--follow", "SELECT a + 1 FROM input", c.input)
+			to, stdout, stderr := must.Get(cmd.StdinPipe()), must.Get(cmd.StdoutPipe()), must.Get(cmd.StderrPipe())
+			must.OK(t, cmd.Start())
+			defer cmd.Wait()
+			defer cmd.Process.Signal(os.Interrupt)
+
+			io.WriteString(to, c.first)
+			awaitLineWith(t, stderr, firstWordsOf(c.waiting))
+			io.WriteString(to, c.rest)
+			file := must.Get(os.OpenFile(filepath.Join(w.dir, c.input), os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o644))
+			defer file.Close()
+			io.WriteString(file, c.rest)
+			awaitLineWith(t, stdout, "42")
+		})
+	}
+}
+
+func TestStream_LongFirstLineDecidesNothing(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, nil)
+	input := `{"a":"` + strings.Repeat("x", 2<<20) + `"}` + "\n" + `{"a":"y"}` + "\n"
+	args := []string{"run", "--follow", "SELECT length(a) n FROM input", "-"}
+	w.want(w.run(input, args...), 0, "n\n2097152\n1\n")
+	w.want(w.run(input, append(args, "--max-record", "1MB")...), 1, "n\n1\n", "1 bad record")
 }
 
 func TestUpload_SendsEmptyResultAsNoRows(t *testing.T) {

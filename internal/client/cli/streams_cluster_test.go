@@ -3,7 +3,9 @@ package cli
 import (
 	"fmt"
 	"io"
+	"os"
 	"os/signal"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -11,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/must"
@@ -108,11 +111,9 @@ func TestSubmitFollow_CancelsJobWhoseInputIsCutShort(t *testing.T) {
 		c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
 	}
 
-	for input, why := range map[string]string{strings.Repeat("x", 2<<20): "a line is longer", "a,b\r1,2\r": "carriage returns"} {
-		c.want(c.runClientWithStdin(input, followStdin()...), 1, "", why)
-		c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
-	}
-	c.want(c.runClientWithStdin(strings.Repeat("x", 2<<20), followStdin("-q", "-o", "out/")...), 1, "", "were not written")
+	c.want(c.runClientWithStdin("a,b\r1,2\r", followStdin()...), 1, "", "carriage returns")
+	c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
+	c.want(c.runClientWithStdin("a,b\r1,2\r", followStdin("-q", "-o", "out/")...), 1, "", "were not written")
 
 	// The output's reader is gone, as after `| head -1`, but the input stays open.
 	cmd := c.clientCommand(followStdin()...)
@@ -160,25 +161,21 @@ func TestSubmitFollow_AdvisesRetryOnlyIfInputCanContinue(t *testing.T) {
 	c.want(c.runClientWithStdin("{\"n\":2}\n", args...), 0, "n\n1\n2\n")
 }
 
-func TestSubmitFollow_WarnsAboutHeaderWhenReattaching(t *testing.T) {
+func TestSubmitFollow_ReattachedCommandMaySendHeader(t *testing.T) {
 	skipWithoutSQL(t)
 	c := startClusterWithBooks(t)
-	for _, test := range []struct {
-		key, first, next string
-		wantWarnings     int
-	}{
-		{"csv", "name,n\nann,1\n", "bob,2\n", 1},
-		{"json", `{"name":"ann","n":1}` + "\n", `{"name":"bob","n":2}` + "\n", 0},
-	} {
-		args := []string{"submit", "--follow", "--format", test.key, "--key", test.key, "FROM input", "-"}
-		first := c.startClient(args...).exchange(test.first, "name,n\nann,1\n").interrupt(syscall.SIGTERM)
-		second := c.startClient(args...).exchange(test.next, "name,n\nbob,2\n").exchange(test.next, "bob,2\n").interrupt(syscall.SIGTERM)
-		const warning = "first line is read as a record"
-		if strings.Contains(first.stderr, warning) || strings.Count(second.stderr, warning) != test.wantWarnings {
-			t.Errorf("%s:\n%s\n%s", test.key, first.stderr, second.stderr)
-		}
-		c.mustStdout(c.runClient("cancel", c.listJobs()[0].GetId()))
-	}
+	args := []string{"submit", "--follow", "--format", "csv", "--key", "k", "FROM input", "-"}
+	c.startClient(args...).exchange("name,n\nann,1\n", "name,n\nann,1\n").interrupt(syscall.SIGTERM)
+	c.startClient(args...).exchange("bob,2\n", "name,n\nbob,2\n").interrupt(syscall.SIGTERM)
+	c.want(c.runClientWithStdin("n,name\n3,cy\n", args...), 0, "name,n\ncy,3\n")
+}
+
+func TestSubmitFollow_LongLineIsDeadLetter(t *testing.T) {
+	c := startClusterWithBooks(t)
+	p := c.startClient(followStdin()...).exchange("a\n", "a\n").exchange("b\n"+strings.Repeat("x", 1_500_000)+"\nc\n", "b\nc\n")
+	p.stdin.Close()
+	c.want(p.awaitExit(), 1, "", "1 bad record", "the record is longer", "xxxxxxxx")
+	c.wantNewestJob(pb.JobState_JOB_STATE_PARTIAL)
 }
 
 func TestSubmitFollow_KeyPrintsRestOfDoneJob(t *testing.T) {
@@ -282,4 +279,30 @@ func TestResult_FollowsStreamAndConfirmsIfAllowed(t *testing.T) {
 
 	p := c.startClient(as("client", "submit", "--wait", "--cancel-on-interrupt", "--follow", "--command", "cat", "in.txt")...)
 	c.want(p.exchange("", "a\n").interrupt(syscall.SIGTERM), 143, "")
+}
+
+func TestSubmitFollow_DamagedInputFailsStream(t *testing.T) {
+	c := newWorkspace(t, nil).startCluster("--store", "store") // without a worker, so that the input stays in the store
+	client := must.Get(api.Dial(c.coordinator.startupInfo["listen"]))
+	defer client.Close()
+	spec := &pb.JobSpec{
+		Source: &pb.Source{Stdin: true}, Follow: &pb.Follow{}, Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
+	}
+	id := must.Get(client.Submit(t.Context(), spec, "")).GetId()
+	producer := must.Get(client.Producer(t.Context(), id, "p"))
+	for i, lines := range []string{"a\n", strings.Repeat("lost\n", 20_000), "b\n"} {
+		must.OK(t, producer.Append(t.Context(), []byte(lines), int64(i+1)))
+	}
+	must.OK(t, os.Remove(must.Get(filepath.Glob(c.dir + "/store/jobs/*/stage-1001/*"))[0]))
+	c.startWorker("w1")
+
+	const lost = `producer "p" from position 1 to 2`
+	c.want(c.runClient("result", id), 1, "", lost, "--on-gap skip")
+	if err := producer.EndInput(t.Context()); api.CodeOf(err) != api.Conflict || !strings.Contains(err.Error(), lost) {
+		t.Errorf("the producer gets %v", err)
+	}
+
+	c.mustStdout(c.runClient("retry", id, "--on-gap", "skip"))
+	must.OK(t, producer.Append(t.Context(), []byte("again\n"), 4), producer.EndInput(t.Context()))
+	c.want(c.runClient("result", id), 0, "a\nb\nagain\n", firstWordsOf(note.SkippedDamage), lost)
 }

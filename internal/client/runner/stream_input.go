@@ -1,14 +1,11 @@
 package runner
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"math/rand/v2"
 	"slices"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -29,11 +26,6 @@ const (
 	// stdinProducer is the name under which every command appends. With one name, a stream can be reattached any number
 	// of times without reaching its limit on producers, and the coordinator refuses one of two commands that send at once.
 	stdinProducer = "stdin"
-	// appendInterval is how long lines are collected for one append.
-	appendInterval = 50 * time.Millisecond
-	// endOfInputDelay is how long the end of standard input is held back. Ctrl-C also stops the program that writes to
-	// the pipe, and the end of the pipe must not overtake this process's own signal.
-	endOfInputDelay = 100 * time.Millisecond
 	// maxPositionStep makes it unlikely that two commands choose the same step, and leaves room for 2^39 appends.
 	maxPositionStep = 1 << 24
 )
@@ -145,121 +137,30 @@ func (r *jobRun) appendStdin(ctx context.Context, id string) (producer *api.Prod
 	defer cancel()
 
 	var readErr error
-	batches := make(chan []byte)
+	batches := make(chan inputBatch)
 	go func() {
 		defer close(batches)
-		readErr = batchLines(ctx, r.Stdin, batches)
+		readErr = batchRecords(ctx, r.Stdin, r.newDialectFinder(ctx, id), batches)
 	}()
 
 	// Ask for the position as late as possible, because the last append of a command that was killed may still arrive.
-	lines := <-batches
+	batch := <-batches
 	producer, err = r.client.Producer(ctx, id, stdinProducer)
 	if err != nil {
 		return nil, err
-	}
-	if producer.Position() > 0 && lines != nil && r.inputHasHeader(ctx, id) {
-		r.emitNoticef("job %s has already received its CSV header, so this input's first line is read as a record: "+
-			"leave out the header, and keep the columns in the order of the stream's first header", id)
 	}
 
 	// Each command advances the position by its own step. Otherwise, if two commands sent the same lines from the same
 	// position, the coordinator would take the second append for a repeat of the first, and drop it.
 	step := 1 + rand.Int64N(maxPositionStep)
-	for ; lines != nil; lines = <-batches {
-		if err := producer.Append(ctx, lines, producer.Position()+step); err != nil {
+	for ; batch.text != nil; batch = <-batches {
+		send := producer.Append
+		if batch.isTruncated {
+			send = producer.AppendTruncated
+		}
+		if err := send(ctx, batch.text, producer.Position()+step); err != nil {
 			return nil, err
 		}
 	}
 	return producer, readErr
-}
-
-// inputHasHeader reports whether a stream reads CSV with a header. Until the stream is planned, it relies on the spec.
-func (r *jobRun) inputHasHeader(ctx context.Context, id string) bool {
-	if explained, err := rpc.ExplainJob(ctx, r.client, id); err == nil && explained.GetPlan() != nil {
-		return explained.GetPlan().GetCsv().GetHeader()
-	}
-	src := r.spec.GetSource()
-	if csv := src.GetCsv(); csv != nil && csv.Header != nil {
-		return csv.GetHeader()
-	}
-	return src.GetFormat() == pb.Format_FORMAT_CSV
-}
-
-// batchLines divides its input into batches of whole lines that each fit into an append. It keeps reading while the
-// receiver is busy, until the next batch is full. It returns nil once it has sent all of the input.
-func batchLines(ctx context.Context, from io.Reader, batches chan<- []byte) error {
-	reads := readInBackground(ctx, from)
-	ticks := time.Tick(appendInterval)
-	var pending []byte
-	var readErr error
-	var isDue, hasSentLine bool
-
-	for ctx.Err() == nil {
-		lines := pending[:bytes.LastIndexByte(pending[:min(len(pending), api.MaxAppendBytes)], '\n')+1]
-		isFull := len(pending) >= api.MaxAppendBytes
-		switch {
-		case len(lines) > 0:
-		case isFull:
-			return fmt.Errorf("a line is longer than %d bytes, the limit on a cluster: shorten it, or follow a file", api.MaxAppendBytes-1)
-		case readErr == io.EOF && !hasSentLine && bytes.ContainsRune(bytes.TrimSuffix(pending, []byte("\r")), '\r'):
-			// An append must end in a newline, and adding one would turn the whole input into a single line.
-			return errors.New(`its lines end in carriage returns, but a cluster needs newlines: pipe it through tr '\r' '\n'`)
-		case readErr == io.EOF && len(pending) > 0:
-			pending = append(pending, '\n')
-			continue
-		case readErr == io.EOF:
-			return nil
-		case readErr != nil:
-			return readErr
-		}
-
-		// A nil channel disables its case.
-		in, out := reads, batches
-		mustSend := isFull || readErr != nil
-		if mustSend {
-			in = nil
-		}
-		if len(lines) == 0 || !mustSend && !isDue {
-			out = nil
-		}
-		select {
-		case read := <-in:
-			pending = append(pending, read.text...)
-			readErr = read.err
-		case out <- lines:
-			pending = pending[len(lines):]
-			isDue = false
-			hasSentLine = true
-		case <-ticks:
-			isDue = len(lines) > 0
-		case <-ctx.Done():
-		}
-	}
-	return ctx.Err()
-}
-
-// pipeRead is the result of one Read call.
-type pipeRead struct {
-	text []byte
-	err  error
-}
-
-// readInBackground reads until an error. A read can't be cancelled, so the goroutine may be left behind.
-func readInBackground(ctx context.Context, from io.Reader) <-chan pipeRead {
-	reads := make(chan pipeRead)
-	go func() {
-		buffer := make([]byte, 256<<10)
-		for err := error(nil); err == nil && ctx.Err() == nil; {
-			var n int
-			n, err = from.Read(buffer)
-			if err == io.EOF {
-				time.Sleep(endOfInputDelay)
-			}
-			select {
-			case reads <- pipeRead{bytes.Clone(buffer[:n]), err}:
-			case <-ctx.Done():
-			}
-		}
-	}()
-	return reads
 }

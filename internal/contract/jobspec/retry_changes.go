@@ -199,13 +199,24 @@ func copyRetryOptionAtPath(to, from protoreflect.Message, path string) bool {
 	name, rest, _ := strings.Cut(path, ".")
 	switch field := to.Descriptor().Fields().ByName(protoreflect.Name(name)); {
 	case field == nil, name == "follow", name == "kafka": // a stream can't be retried, so its options are refused like unknown fields
-	case rest == "" && canChangeOnRetry(field):
+	case rest == "" && (canChangeOnRetry(field) || IsStreamReadingOption(field)):
 		copyField(to, from, field)
 		return true
 	case rest != "" && isOptionGroup(field) && field.Cardinality() != protoreflect.Repeated:
 		return copyRetryOptionAtPath(to.Mutable(field).Message(), from.Get(field).Message(), rest)
 	}
 	return false
+}
+
+// IsStreamReadingOption reports whether a field is source.format or source.types. A retry may change these only for a stream
+// that has processed nothing.
+func IsStreamReadingOption(field protoreflect.FieldDescriptor) bool {
+	return field.FullName() == "millrace.v1.Source.format" || field.FullName() == "millrace.v1.Source.types"
+}
+
+// ChangedReadingOptions returns the paths of the changed options for which IsStreamReadingOption is true.
+func ChangedReadingOptions(before, after *pb.JobSpec) []string {
+	return changedOptionPaths(before, after, IsStreamReadingOption)
 }
 
 // StageEnv returns the environment variables of a stage's program or Python function.

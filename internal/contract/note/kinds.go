@@ -351,10 +351,11 @@ var (
 			"ConfirmResult. If nobody needs them, let the last step return nothing")
 	StreamEarlierResults = defineKind("stream_earlier_results", Warning,
 		"this stream continues after job $job, which has results that nobody has confirmed: read them with millrace result $job")
-	StreamSharedCSV = defineKind("stream_shared_csv", Warning,
-		"the appends of all producers are read as one CSV file, so only the very first line can be a header, and no quoted field may "+
-			"continue in a later append. JSON lines have no such limits")
-	UnknownField = defineKind("unknown_field", Notice,
+	InputDamaged = defineKind("input_damaged", Error,
+		"the object $object in the store is missing or damaged, so $records must be sent again: retry the job with $1, which "+
+			"continues without them, and send them then", setField("source.on_gap", "skip"))
+	SkippedDamage = defineKind("skipped_damage", Notice, "skipped $records, which are damaged in the store and must be sent again")
+	UnknownField  = defineKind("unknown_field", Notice,
 		"the stream has no column for the field $field, and leaves it out; $1 reads it$advice", setField("source.types", "$column $type"))
 	UnknownFieldsSum = defineKind("unknown_fields_sum", Notice,
 		"$time UTC: the stream still leaves out unknown fields, such as $field; $1 reads them", setField("source.types", "$types"))
@@ -507,6 +508,9 @@ var (
 		"the result has no rows and its columns are unknown, so $folder has no data file, which readers such as DuckDB need: to get "+
 			"an empty file, declare the columns of a program or function as in $1, or those of the input as in $2",
 		setFieldWithFlag("stages[].columns", "id BIGINT", "columns", "id BIGINT"), setField("source.types", "id BIGINT"))
+	WaitingForFormat = defineKind("waiting_for_format", Notice,
+		"the stream waits for a record that shows its format and columns, because its input so far has only $found: to start "+
+			"without one, specify the format, as in $1", setField("source.format", "lines"))
 	WaitingForValues = defineKind("waiting_for_values", Notice,
 		"the stream waits for values of $columns, from which it infers the types: to start without them, declare each type, as in $1",
 		setField("source.types", "$column DOUBLE"))

@@ -49,7 +49,7 @@ var requestedLosses = []lossGroup{
 		StreamDeadLetterSum,
 	}},
 	{"--if-changed", []*Kind{SkippedChanged, AddedTwice, ReplacedRuns, SkippedCommits, AppendMayRepeat, PartsGone}},
-	{"--on-gap", []*Kind{SkippedMessages}},
+	{"--on-gap", []*Kind{SkippedDamage, SkippedMessages}},
 	{"--skip-existing", []*Kind{SkippedExisting}},
 	{"--csv-strict=false", []*Kind{SurplusFields}},
 	{"--keep-warm", []*Kind{ReusedProcess}},
@@ -93,12 +93,13 @@ var acceptedLosses = []lossGroup{
 	{"A mount or a clock is wrong, which Millrace can't tell from a correct one.", []*Kind{HostPassedOver, CursorAhead}},
 	{"A stream keeps running with the columns, windows and files that it has, and doesn't hold back what misses them.", []*Kind{
 		DroppedLate, StreamLate, StreamInput, UnknownField, UnknownFieldsSum, TableLacksColumn, PartsReplaced, LostWhileWaiting,
-		StreamSharedCSV, JoinReorders, StaleRows, StoppedClock,
+		JoinReorders, StaleRows, StoppedClock,
 	}},
 }
 
 // harmlessKinds are the warnings and notices that admit no loss. They are about speed, progress or how the job runs.
 var harmlessKinds = []*Kind{
+	WaitingForFormat,
 	UnplannedAsync, PackageDataOmitted, NotKeptWarm, LimitWaits, PackedInput, UnpackedInput, Restarted, LostShuffleServer,
 	LostShuffleServers, DryRunEnds, SharedConcurrency, DelayWithOneBatch, DelayBeforeStage, JoinedInvocations, StreamWaits,
 	StreamContinues, ShortBatches, StreamInputFull, StreamResultsFull, StreamEarlierResults, SchemaChanged, RenamedFiles,

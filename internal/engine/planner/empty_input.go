@@ -129,18 +129,18 @@ type SampleHooks struct {
 
 // newSampleHooks returns hooks that tell the user what a stream is waiting for, and which files it has lost meanwhile.
 func (p *planner) newSampleHooks(ctx context.Context, follower connector.StreamSource) SampleHooks {
-	findMissingColumns := p.newMissingColumnFinder(ctx, follower)
+	findReasonToWait := p.newSampleChecker(ctx, follower)
 	var waiting *pb.Note
 	var losses []*pb.Note
 	report := func() { p.deps.OnWait(note.AppendUnique(slices.Clone(losses), waiting)) }
 
 	return SampleHooks{
 		IsEnough: func(sample *StreamStart) bool {
-			columns := findMissingColumns(sample)
-			if len(columns) == 0 {
+			reason := findReasonToWait(sample)
+			if reason == nil {
 				return true
 			}
-			waiting = note.WaitingForValues.New("columns", note.JoinTruncated(columns), "column", jobspec.QuoteIdentifierIfNeeded(columns[0]))
+			waiting = reason
 			report()
 			return false
 		},
@@ -152,36 +152,35 @@ func (p *planner) newSampleHooks(ctx context.Context, follower connector.StreamS
 	}
 }
 
-// newMissingColumnFinder returns a function that lists the columns for which a stream needs more than a given sample.
-// The function ignores errors, because they recur when the stream is planned.
-func (p *planner) newMissingColumnFinder(ctx context.Context, follower connector.StreamSource) func(*StreamStart) []string {
+// newSampleChecker returns a function that says why a stream needs more than a given sample, or returns nil. The function
+// ignores errors, because they recur when the stream is planned.
+func (p *planner) newSampleChecker(ctx context.Context, follower connector.StreamSource) func(*StreamStart) *pb.Note {
 	var listing *connector.Listing
-	return func(sample *StreamStart) []string {
-		if len(p.previousPlan.GetColumns()) > 0 { // the stream keeps its earlier types
-			return nil
-		}
-
-		// Inference changes the plan and the source, so use copies.
-		trial := *p
-		trial.plan = &workpb.Plan{}
-		trial.source = new(*p.source)
-		defer func() { p.sqlEngine = trial.sqlEngine }()
-
+	return func(sample *StreamStart) *pb.Note {
 		if listing == nil {
-			listed, err := follower.ListForStream(ctx, trial.listRequest(trial.source), connector.FollowOptions{}, sample.Sample)
+			listed, err := follower.ListForStream(ctx, p.listRequest(p.source), connector.FollowOptions{}, sample.Sample)
 			if err != nil {
 				return nil
 			}
 			listing = listed
 		}
-		err := trial.inferFromStreamSample(ctx, listing, sample.SamplePath, strings.Clone)
-		if err != nil || trial.source.inferred.CheckParsable() != nil {
+
+		reading := p.chooseSampleReading(ctx, listing, sample)
+		if reading.indecisiveText != "" {
+			return note.WaitingForFormat.New("found", reading.indecisiveText)
+		}
+		if len(p.previousPlan.GetColumns()) > 0 { // the stream keeps its earlier types
 			return nil
 		}
-		if _, err := trial.source.inferColumnTypes(ctx); err != nil {
+		trial, _ := p.inferTrial(ctx, listing, sample, reading)
+		if trial == nil {
 			return nil
 		}
-		return trial.neededColumnsWithoutValues(ctx)
+		columns := trial.neededColumnsWithoutValues(ctx)
+		if len(columns) == 0 {
+			return nil
+		}
+		return note.WaitingForValues.New("columns", note.JoinTruncated(columns), "column", jobspec.QuoteIdentifierIfNeeded(columns[0]))
 	}
 }
 

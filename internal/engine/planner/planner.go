@@ -152,6 +152,8 @@ type StreamStart struct {
 	PositionsByFragment map[string]int64
 	// WindowCutoff is the time before which windows are left out. If it is zero, no windows are left out.
 	WindowCutoff time.Time
+
+	rejectsPreamble bool // as in workpb.StreamStep
 }
 
 // Plan makes a job's plan, and creates the staging area in the job's output. A failure has the class FATAL if it

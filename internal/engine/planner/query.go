@@ -212,7 +212,8 @@ const declareColumnsHint = "as in --columns 'id BIGINT, name VARCHAR' (in a job 
 func (b *stageBuilder) checksUnknownFields() bool {
 	isJSON := b.plan.GetFormat() == pb.Format_FORMAT_JSON
 	if b.spec.GetFollow() != nil {
-		return b.lastOutput.isUnreadSource && (isJSON || b.source.inferred.StreamsCSVByHeader())
+		producersSendHeaders := b.job.GetSpec().GetSource().GetStdin() && b.plan.GetCsv().GetHeader()
+		return b.lastOutput.isUnreadSource && (isJSON || producersSendHeaders || b.source.inferred.StreamsCSVByHeader())
 	}
 	return b.lastOutput.isUnreadSource && isJSON && !b.source.inferred.IsFullySampled()
 }

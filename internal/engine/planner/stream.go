@@ -82,6 +82,11 @@ func (p *planner) planStream(ctx context.Context) (err error) {
 	if err := source.CheckFollowable(start.InputName, start.Sample); err != nil && listing.MessageSample == nil {
 		return err
 	}
+	reading := p.chooseSampleReading(ctx, listing, start)
+	if err := p.applySampleReading(start, reading); err != nil {
+		return err
+	}
+	start.rejectsPreamble = reading.linesBeforeHeader > 0
 	if p.source.traits.HasMessageSchemas {
 		err = p.inferFromMessageSchemas(ctx, listing)
 	} else {
@@ -238,6 +243,7 @@ func (p *planner) buildStreamPlan(ctx context.Context, start *StreamStart) error
 
 	step.Folders = p.source.inferred.PartitionColumns()
 	step.Start = start.PositionsByFragment
+	step.RejectsPreamble = start.rejectsPreamble
 	if !start.WindowCutoff.IsZero() {
 		step.Since = new(start.WindowCutoff.UnixMicro())
 	}

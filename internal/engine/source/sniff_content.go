@@ -127,6 +127,17 @@ func mayBeTitleRow(line string) bool {
 // guessedDelimiters are the delimiters with which a text may count as a table.
 const guessedDelimiters = ",\t;|"
 
+// MostFrequentDelimiter returns the likeliest delimiter of a line that may be a header, or "" if the line has none.
+func MostFrequentDelimiter(line []byte) (best string) {
+	bestCount := 0
+	for _, delimiter := range strings.Split(guessedDelimiters, "") {
+		if count := bytes.Count(line, []byte(delimiter)); count > bestCount {
+			best, bestCount = delimiter, count
+		}
+	}
+	return best
+}
+
 // FirstStepTakesRawBytes reports whether a job's first step is a program that receives its input unchanged. In that
 // case, the first line must not be guessed to be a header.
 func FirstStepTakesRawBytes(spec *pb.JobSpec) bool {

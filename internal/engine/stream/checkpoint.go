@@ -57,6 +57,8 @@ type progress struct {
 	FileDeletedAt map[string]int64 `json:"Missing,omitempty"`
 	// KnownFiles describes the files that appear in Positions.
 	sources.KnownFiles
+	// Producers has the states that the producers of appended input have at Positions.
+	Producers map[string]sources.ProducerState `json:",omitempty"`
 	// CommitCount counts the sink's commits. Bookmark is the ID of the bookmark that the last commit belongs to.
 	CommitCount uint64 `json:"Commits"`
 	Bookmark    string `json:",omitempty"`

@@ -86,11 +86,12 @@ const maxUnsplitOffsetsBytes = 16 << 10
 // offsetsEncoder remembers the current base, to encode later offsets as changes. The zero value has no base.
 type offsetsEncoder struct {
 	baseJSON            []byte
-	baseChecksum        uint32                       // the checksum of the base
-	baseEpoch           uint64                       // the epoch in the base
-	basePositions       sources.Positions            // the positions in the base
-	baseFiles           map[string]sources.KnownFile // the known files in the base
-	deltaBytesSinceBase int                          // the total size of the heads written since the base
+	baseChecksum        uint32                           // the checksum of the base
+	baseEpoch           uint64                           // the epoch in the base
+	basePositions       sources.Positions                // the positions in the base
+	baseFiles           map[string]sources.KnownFile     // the known files in the base
+	baseProducers       map[string]sources.ProducerState // the producers in the base
+	deltaBytesSinceBase int                              // the total size of the heads written since the base
 }
 
 // encode returns the encoded offsets. It starts a new base if a head would be too large for the sink, or once the heads
@@ -109,6 +110,7 @@ func (e *offsetsEncoder) encode(offsets committedOffsets) ([]byte, error) {
 	*e = offsetsEncoder{
 		baseJSON: whole, baseChecksum: crc32.ChecksumIEEE(whole),
 		baseEpoch: offsets.Epoch, basePositions: maps.Clone(offsets.Positions), baseFiles: offsets.Files,
+		baseProducers: maps.Clone(offsets.Producers),
 	}
 	head, err := e.encodeDelta(offsets)
 	return sink.JoinOffsets(head, e.baseJSON), err
@@ -118,6 +120,7 @@ func (e *offsetsEncoder) encode(offsets committedOffsets) ([]byte, error) {
 func (e *offsetsEncoder) encodeDelta(offsets committedOffsets) ([]byte, error) {
 	offsets.Positions = changedEntries(e.basePositions, offsets.Positions)
 	offsets.Files = changedEntries(e.baseFiles, offsets.Files)
+	offsets.Producers = changedEntries(e.baseProducers, offsets.Producers)
 	offsets.WindowCloses = closesAfterEpoch(offsets.WindowCloses, e.baseEpoch)
 	head, err := json.Marshal(offsets)
 	head = addChecksum(head, e.baseChecksum)
@@ -144,6 +147,7 @@ func decodeOffsets(data []byte) (*committedOffsets, error) {
 	}
 	offsets.Positions = mergeChangedEntries(base.Positions, offsets.Positions)
 	offsets.Files = mergeChangedEntries(base.Files, offsets.Files)
+	offsets.Producers = mergeChangedEntries(base.Producers, offsets.Producers)
 	offsets.WindowCloses = closesAfterEpoch(slices.Concat(base.WindowCloses, offsets.WindowCloses), offsets.ClosesAfterEpoch)
 	return offsets, nil
 }

@@ -194,7 +194,9 @@ func (d *driver) startReading(input sources.Source) {
 	if d.allowsSchemaEvolution() {
 		text.EvolvableColumns = d.job.GetPlan().GetColumns()
 	}
+	text.Producers = maps.Clone(d.Producers)
 	if text.Header {
+		text.RejectsPreamble = d.plan.GetRejectsPreamble()
 		text.HeaderColumns = format.ColumnNames(d.job.GetPlan().GetColumns())
 	}
 
@@ -411,7 +413,25 @@ func (l *leasedDriver) reportSourceLosses() (err error) {
 		l.attempt.ReportRead(1, int64(len(bad.Record)))
 		err = errors.Join(err, l.attempt.SkipBadRecord(bad))
 	}
-	return err
+	return errors.Join(err, l.applySkippedInput())
+}
+
+// applySkippedInput applies the effects of the skipped input that the stream's positions have passed. It must run before
+// these positions are committed.
+func (l *leasedDriver) applySkippedInput() error {
+	for _, piece := range l.inputBuffer.TakeSkipped(l.Positions) {
+		l.Producers = mergeChangedEntries(l.Producers, piece.Producers)
+		if piece.Note != nil {
+			l.attempt.EmitNote(piece.Note)
+		}
+		if bad := piece.DeadLetter; bad != nil {
+			l.attempt.ReportRead(1, int64(len(bad.Record)))
+			if err := l.attempt.SkipBadRecord(bad); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // advancePositions marks the chunks as processed, by advancing the stream's positions past them.

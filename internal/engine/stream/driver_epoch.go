@@ -93,6 +93,9 @@ func (l *leasedDriver) popFinishedBundles(e *epoch) (last *queueEntry, err error
 		l.recentActivity.batchMeter.addBundle(result.recordCount, batches, task.enqueuedAt, result.stepTime)
 
 		l.advancePositions(task.bundle.chunks)
+		if err := l.applySkippedInput(); err != nil {
+			return nil, err
+		}
 		for _, chunk := range task.bundle.chunks {
 			if maxTime, ok := result.maxEventTimes[chunk.Fragment]; ok {
 				l.watermarks.RecordEventTime(chunk.Fragment, maxTime)

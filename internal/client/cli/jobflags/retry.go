@@ -17,11 +17,11 @@ const stepFlag = "step"
 // AddRetryFlags defines the job flags that a retry may change. After cmd has parsed its command line, call
 // Flags.BuildRetryRequest.
 func AddRetryFlags(cmd *cobra.Command) *Flags {
-	// Define all job flags on a throwaway command, and move only --env, --cpus, --memory and the limits to cmd.
+	// Define all job flags on a throwaway command, and move only the limits and a few others to cmd.
 	f := AddJobFlags(&cobra.Command{})
 	f.AddClusterSharingFlags()
 	f.definitions = slices.DeleteFunc(f.definitions, func(flag *jobFlag) bool {
-		return !slices.Contains([]string{"env", "cpus", "memory"}, flag.name) && !isJobLevelLimit(flag.fieldPath)
+		return !slices.Contains([]string{"env", "cpus", "memory", "format", "types"}, flag.name) && !isJobLevelLimit(flag.fieldPath)
 	})
 	for _, flag := range f.definitions {
 		defined := f.cmd.Flags().Lookup(flag.name)

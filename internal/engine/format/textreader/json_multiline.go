@@ -37,7 +37,7 @@ func IsMultilineJSON(start []byte) bool {
 		// A bad line of JSON lines fails on that line, or soon after it. So assume multiline JSON if the parser
 		// accepted three line breaks; or accepted one, and the value is an array or merely cut off; or if the value
 		// might be multiline and the second line is no record by itself.
-		return lines > 2 || lines > 0 && (isArray || p.syntaxErrorOffset >= len(p.text)) || (isArray || lines > 0) && !isJSONLine(second)
+		return lines > 2 || lines > 0 && (isArray || p.syntaxErrorOffset >= len(p.text)) || (isArray || lines > 0) && !IsJSONLine(second)
 	}
 
 	// The text is a single line: an array, or objects with no newline between or after them.
@@ -57,8 +57,8 @@ func IsMultilineJSON(start []byte) bool {
 
 var newline = []byte{'\n'}
 
-// isJSONLine reports whether a line is one object or array.
-func isJSONLine(line []byte) bool {
+// IsJSONLine reports whether a line is one object or array.
+func IsJSONLine(line []byte) bool {
 	p := jsonParser{text: TrimLineEnd(line)}
 	return (p.peek(0) == '{' || p.peek(0) == '[') && p.skipValue(0) == len(p.text)
 }

@@ -79,7 +79,7 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 		// An unclosed quote is recognized only MaxRecordBytes bytes later, so finding a record's end may take twice
 		// that much text.
 		hasNoRecordEnd := size == 0 && int64(len(text))/2 > s.dialect.MaxRecordBytes+1
-		allowed := s.dialect.bytesWithinRecordLimit(text[:size])
+		allowed := s.dialect.BytesWithinRecordLimit(text[:size])
 		switch {
 		case hasNoRecordEnd || allowed == 0 && size > 0:
 			s.pending.Text = nil
@@ -108,9 +108,9 @@ func (s *Scanner) fillBuffer(text []byte) []byte {
 	return text
 }
 
-// bytesWithinRecordLimit returns the byte offset of the first record that exceeds MaxRecordBytes. If no record does, it
+// BytesWithinRecordLimit returns the byte offset of the first record that exceeds MaxRecordBytes. If no record does, it
 // returns the length of all records.
-func (d *Dialect) bytesWithinRecordLimit(records []byte) int {
+func (d *Dialect) BytesWithinRecordLimit(records []byte) int {
 	for at := 0; int64(len(records)-at) > d.MaxRecordBytes; {
 		end := at + d.FirstRecordEnd(records[at:], true)
 		size := end - at

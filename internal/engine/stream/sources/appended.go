@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"time"
+
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Appended is a Source for the input that clients append to a stream on a cluster. It looks like standard input to a
@@ -17,6 +19,11 @@ type Appended struct {
 // InputMessage is a message from the coordinator about a stream's appended input.
 type InputMessage struct {
 	Text []byte
+	// Append describes the append that Text ends. If it is nil, the text may end anywhere.
+	Append *workpb.AppendInfo
+	// SkippedBytes is the size of damaged input that is left out here, and SkippedRecords describes its records.
+	SkippedBytes   int64
+	SkippedRecords string
 	// MayProducersBeWaiting is true while producers may have records that they can't append.
 	MayProducersBeWaiting bool
 }
@@ -25,15 +32,16 @@ var errSampleComplete = errors.New("the sample is complete")
 
 // Sample returns the start of the input. Like Pipe.Sample, it waits briefly for more after the first line.
 func (a Appended) Sample(ctx context.Context, check SampleCheck) (text []byte, name string, _ error) {
+	var sample appendSample
 	var firstTextAt time.Time
 	err := a.Read(ctx, 0, func(m InputMessage) error {
-		if len(text) == 0 {
+		if len(sample.raw) == 0 {
 			firstTextAt = time.Now()
 		}
-		text = append(text, m.Text...)
+		sample.add(m)
 
-		hasWaited := len(m.Text) == 0 && len(text) > 0 && time.Since(firstTextAt) >= SampleTimeout
-		if len(text) >= SampleBytes || hasWaited && check(cloneWholeLines(text), "") {
+		hasWaited := len(m.Text) == 0 && len(sample.raw) > 0 && time.Since(firstTextAt) >= SampleTimeout
+		if len(sample.raw) >= SampleBytes || hasWaited && check(cloneWholeLines(sample.cleaned), "") {
 			return errSampleComplete
 		}
 		return nil
@@ -41,7 +49,7 @@ func (a Appended) Sample(ctx context.Context, check SampleCheck) (text []byte, n
 	if err != nil && !errors.Is(err, errSampleComplete) {
 		return nil, "", err
 	}
-	return cloneWholeLines(text), "", nil
+	return sample.text(), "", nil
 }
 
 // Since returns no positions: appended input is always read whole.
@@ -56,13 +64,9 @@ func (a Appended) Run(ctx context.Context, format TextFormat, from Positions, to
 	to.MarkHasInput(stdinFragment)
 	to.MarkFragmentsAnnounced()
 
-	splitter := &recordSplitter{
-		format: format, fragmentID: stdinFragment, displayName: stdinFragment, buffer: to, position: from.AppendedPosition(),
-	}
-	deliver := func(records []byte, from int64) error { return splitter.deliverRecords(ctx, records, from) }
-
+	reader := newAppendReader(format, from.AppendedPosition(), to)
 	var lastMessageAt, idleSince time.Time
-	err := a.Read(ctx, splitter.position, func(m InputMessage) error {
+	err := a.Read(ctx, reader.position, func(m InputMessage) error {
 		// Time in which producers can't append says nothing about whether they are idle.
 		now := time.Now()
 		wasLeaderAway := now.Sub(lastMessageAt) > UnreachableTimeout
@@ -73,17 +77,17 @@ func (a Appended) Run(ctx context.Context, format TextFormat, from Positions, to
 		}
 		to.RecordSourceContact(now)
 
-		if len(m.Text) > 0 {
-			return deliver(splitter.appendText(m.Text))
+		if len(m.Text) > 0 || m.SkippedBytes > 0 {
+			return reader.readMessage(ctx, m)
 		}
-		if splitter.hasPendingMultilineRecord() && now.Sub(idleSince) >= multilineRecordTimeout {
-			return deliver(splitter.takeRemainder())
+		if reader.hasPendingMultilineRecord() && now.Sub(idleSince) >= multilineRecordTimeout {
+			return reader.flush(ctx)
 		}
-		splitter.markIdleIfFlushed()
+		reader.markIdleIfFlushed()
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	return deliver(splitter.takeRemainder())
+	return reader.flush(ctx)
 }

@@ -182,6 +182,9 @@ type Buffer struct {
 	processedPositions    Positions // the positions that the stream has processed
 	hasProcessedPositions bool      // SetProcessed was called
 
+	skipped      []SkippedInput // in the order of their positions
+	skippedBytes int64          // the memory that they take
+
 	arrivalMeter arrivalMeter
 	onBlocked    func() // called regularly while Put waits; only the source's goroutine uses it
 }
@@ -277,7 +280,9 @@ func (c *Chunk) canMergeWith(next *Chunk) bool {
 	const maxMergedBytes = 1 << 20
 	isAdjacent := c.Fragment == next.Fragment && c.To == next.From
 	isCloseInTime := next.ProducedAt.Sub(c.ProducedAt) < MaxChunkTimeSpan && next.bufferedAt.Sub(c.bufferedAt) < MaxChunkTimeSpan
-	return isAdjacent && isCloseInTime && len(c.Text)+len(next.Text) <= maxMergedBytes
+	// A chunk without extent must remain, because a replay may have to stop at its position; see putSkipped.
+	isAlike := c.From < c.To && slices.Equal(c.Columns, next.Columns)
+	return isAdjacent && isCloseInTime && isAlike && len(c.Text)+len(next.Text) <= maxMergedBytes
 }
 
 // MarkHasInput marks a fragment as having input that the source is about to read.
@@ -527,7 +532,7 @@ func (b *Buffer) TakeEmptyChunks() (taken []Chunk) {
 func mergeAdjacentChunks(chunks []Chunk) (joined []Chunk) {
 	last := map[string]int{} // the index of each fragment's last chunk
 	for _, c := range chunks {
-		if i, known := last[c.Fragment]; known && joined[i].To == c.From {
+		if i, known := last[c.Fragment]; known && joined[i].To == c.From && slices.Equal(joined[i].Columns, c.Columns) {
 			joined[i].appendChunk(c)
 			continue
 		}

@@ -189,7 +189,7 @@ func (s *FileSource) readSample(fragment *workpb.Fragment) (text []byte, key str
 		return nil, "", err
 	}
 
-	// Read more and more, until the text contains a whole line or exceeds the longest allowed record. The first read
+	// Read more and more, until the text contains a whole line or exceeds maxFirstLineBytes. The first read
 	// fits the file's size, because a waiting stream may poll thousands of small files.
 	for n := min(file.readableBytes(fragment), SampleBytes-1) + 1; ; n *= 4 {
 		text, err := file.readRange(from, n)
@@ -197,7 +197,7 @@ func (s *FileSource) readSample(fragment *workpb.Fragment) (text []byte, key str
 		switch {
 		case err != nil || s.IsFinite && reachedEnd:
 			return text, key, err
-		case reachedEnd || len(source.TrimPartialLine(text)) > 0 || n > source.MaxRecordBytes(s.Spec):
+		case reachedEnd || len(source.TrimPartialLine(text)) > 0 || n > max(source.MaxRecordBytes(s.Spec), maxFirstLineBytes):
 			return cloneWholeLines(text), key, nil
 		}
 	}

@@ -1,6 +1,8 @@
 package sources
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"io"
 	"slices"
@@ -48,6 +50,8 @@ const (
 	// first line.
 	SampleBytes   = 1 << 20
 	SampleTimeout = 100 * time.Millisecond
+	// maxFirstLineBytes is how far a sample looks for the end of a first line that is longer than SampleBytes.
+	maxFirstLineBytes = 256 << 20
 )
 
 // Sample returns the start of the input. After the first line it waits briefly for more, because that line may be
@@ -55,9 +59,13 @@ const (
 func (p *Pipe) Sample(ctx context.Context, check SampleCheck) ([]byte, string, error) {
 	// The timeout is nil, and so never fires, until the first line is complete.
 	var timeout <-chan time.Time
-	for p.sampleErr == nil && len(p.sampledText) < SampleBytes {
+	firstLineBytes := 0 // 0 until that line is complete
+	for p.sampleErr == nil && len(p.sampledText) < cmp.Or(firstLineBytes, maxFirstLineBytes)+SampleBytes {
 		select {
 		case read := <-p.reads:
+			if end := bytes.IndexAny(read.text, "\r\n"); firstLineBytes == 0 && end >= 0 {
+				firstLineBytes = len(p.sampledText) + end + 1
+			}
 			p.sampledText = append(p.sampledText, read.text...)
 			p.sampleErr = read.err
 		case <-timeout:
@@ -69,7 +77,7 @@ func (p *Pipe) Sample(ctx context.Context, check SampleCheck) ([]byte, string, e
 		case <-ctx.Done():
 			return nil, "", context.Cause(ctx)
 		}
-		if timeout == nil && len(source.TrimPartialLine(p.sampledText)) > 0 {
+		if timeout == nil && firstLineBytes > 0 && len(source.TrimPartialLine(p.sampledText)) > 0 {
 			timeout = time.After(SampleTimeout)
 		}
 	}
@@ -85,6 +93,20 @@ func (p *Pipe) Since(context.Context, time.Time) (Positions, error) { return nil
 
 // cloneWholeLines returns a copy of the text without its incomplete last line.
 func cloneWholeLines(text []byte) []byte { return slices.Clone(source.TrimPartialLine(text)) }
+
+// WithoutLongLines returns a sample without the lines that are too long to be records, and so say nothing about the others.
+func WithoutLongLines(sample []byte, maxRecordBytes int64) []byte {
+	if int64(len(sample)) <= maxRecordBytes || !bytes.Contains(sample, []byte("\n")) {
+		return sample
+	}
+	var kept []byte
+	for line := range bytes.Lines(sample) {
+		if int64(len(bytes.TrimSuffix(line, []byte("\n")))) <= maxRecordBytes {
+			kept = append(kept, line...)
+		}
+	}
+	return kept
+}
 
 // Run delivers the pipe's records. It can be called only once.
 func (p *Pipe) Run(ctx context.Context, format TextFormat, _ Positions, to *Buffer) error {

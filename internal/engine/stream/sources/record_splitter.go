@@ -23,6 +23,10 @@ type TextFormat struct {
 	textreader.Dialect
 	// HeaderColumns are the column names that the header is expected to have. It is empty if the input has no header.
 	HeaderColumns []string
+	// RejectsPreamble means that the lines before the header are dead letters.
+	RejectsPreamble bool
+	// Producers has the states of the producers of appended input, at the position from which it is read.
+	Producers map[string]ProducerState
 	// MetadataColumns lists the columns of message metadata that the source must put into MessageEnd.Envelope.
 	MetadataColumns []string
 	// EvolvableColumns holds the stream's current columns if the stream may add columns. When a message's schema needs
@@ -61,6 +65,37 @@ func (s *recordSplitter) deliverRecords(ctx context.Context, records []byte, fro
 	if s.hasPendingMultilineRecord() {
 		s.buffer.MarkHasInput(s.fragmentID)
 	}
+
+	// A record that has arrived in one piece may be too long as well.
+	for int64(len(records)) > s.format.MaxRecordBytes {
+		start := s.format.BytesWithinRecordLimit(records)
+		if start == len(records) {
+			break
+		}
+		end := start + s.format.FirstRecordEnd(records[start:], true)
+		if err := s.putChunk(ctx, records[:start:start], from, from+int64(start)); err != nil {
+			return err
+		}
+		bad := s.format.NewOversizedRecord(s.displayName, from+int64(start), records[start:end])
+		records = records[end:]
+		from = min(from+int64(end), s.position)
+		if err := s.rejectRecord(ctx, bad, from); err != nil {
+			return err
+		}
+	}
+	return s.putChunk(ctx, records, from, s.position)
+}
+
+// rejectRecord makes a dead letter of the record that ends at a position.
+func (s *recordSplitter) rejectRecord(ctx context.Context, bad *processor.BadRecord, to int64) error {
+	if s.fragmentID == stdinFragment {
+		return s.buffer.putSkipped(ctx, SkippedInput{To: to, DeadLetter: bad})
+	}
+	s.buffer.DeadLetter(bad)
+	return nil
+}
+
+func (s *recordSplitter) putChunk(ctx context.Context, records []byte, from, to int64) error {
 	if len(records) == 0 {
 		return nil
 	}
@@ -68,7 +103,7 @@ func (s *recordSplitter) deliverRecords(ctx context.Context, records []byte, fro
 		Fragment:    s.fragmentID,
 		DisplayName: s.displayName,
 		From:        from,
-		To:          s.position,
+		To:          to,
 		Columns:     s.columns,
 		Text:        records,
 		ProducedAt:  time.Now(),
@@ -125,10 +160,23 @@ func (s *recordSplitter) skipHeader(atEOF bool) bool {
 	if s.position > 0 {
 		return true
 	}
-	size, _ := s.format.ScanHeader(s.pendingText, atEOF)
+	size, header := s.format.ScanHeader(s.pendingText, atEOF)
+	if size > 0 && s.format.RejectsPreamble {
+		s.rejectPreamble(s.pendingText[:size-len(header)])
+	}
 	s.takeBytes(max(size, 0))
 	s.firstRecordPosition = s.position
 	return size >= 0
+}
+
+func (s *recordSplitter) rejectPreamble(text []byte) {
+	var offset int64
+	for line := range bytes.Lines(text) {
+		if len(bytes.TrimSpace(line)) > 0 {
+			s.buffer.DeadLetter(format.NewBadRecord(s.displayName, offset, line, "the line comes before the header of the CSV input"))
+		}
+		offset += int64(len(line))
+	}
 }
 
 // skipOversizedRecord discards the buffered text of an oversized record, and reports whether it has reached the

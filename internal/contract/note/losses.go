@@ -50,7 +50,7 @@ var requestedLosses = []lossGroup{
 	}},
 	{"--keep-late=false or --max-bad", []*Kind{DroppedLate, StreamLate, StreamLateAfterIdle}},
 	{"--if-changed", []*Kind{SkippedChanged, AddedTwice, ReplacedRuns, SkippedCommits, AppendMayRepeat, PartsGone}},
-	{"--on-gap", []*Kind{SkippedMessages}},
+	{"--on-gap", []*Kind{SkippedDamage, SkippedMessages}},
 	{"--skip-existing", []*Kind{SkippedExisting}},
 	{"--csv-strict=false", []*Kind{SurplusFields}},
 	{"--keep-warm", []*Kind{ReusedProcess}},
@@ -94,12 +94,13 @@ var acceptedLosses = []lossGroup{
 	{"A mount or a clock is wrong, which Millrace can't tell from a correct one.", []*Kind{HostPassedOver, CursorAhead}},
 	{"A stream keeps running with the columns, windows and files that it has, and doesn't hold back what misses them.", []*Kind{
 		StreamInput, PartsReplaced, LostWhileWaiting,
-		StreamSharedCSV, JoinReorders, StaleRows, StoppedClock,
+		JoinReorders, StaleRows, StoppedClock,
 	}},
 }
 
 // harmlessKinds are the warnings and notices that admit no loss. They are about speed, progress or how the job runs.
 var harmlessKinds = []*Kind{
+	WaitingForFormat,
 	UnplannedAsync, PackageDataOmitted, NotKeptWarm, LimitWaits, PackedInput, UnpackedInput, Restarted, LostShuffleServer,
 	LostShuffleServers, DryRunEnds, SharedConcurrency, DelayWithOneBatch, DelayBeforeStage, JoinedInvocations, StreamWaits,
 	StreamContinues, ShortBatches, StreamInputFull, StreamResultsFull, StreamEarlierResults, SchemaChanged, RenamedFiles,

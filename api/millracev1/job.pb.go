@@ -704,7 +704,8 @@ type JobSpec struct {
 	// What to do if the job or its data has changed since the earlier runs. `keep` continues despite a
 	// changed query, a different input or missing output files. If an input file was modified, `replace`
 	// corrects its rows in the output folder, `add` appends its entire content, and `skip` ignores it.
-	// For a Delta or Iceberg table, `skip` ignores commits that update or delete rows.
+	// For a Delta or Iceberg table, `skip` ignores commits that update or delete rows. In a stream, `add`
+	// reads the part files that have replaced those of another job's output.
 	IfChanged []IfChanged `protobuf:"varint,20,rep,packed,name=if_changed,json=ifChanged,proto3,enum=millrace.v1.IfChanged" json:"if_changed,omitempty"`
 	// Discard the progress of earlier runs, and read all input again. If the output is a folder or a
 	// table, use `overwrite` instead.
@@ -1119,7 +1120,7 @@ type Source struct {
 	// Skip data before this time: 2026-01-31T07:00:00Z, a date, an age such as 7d, or `now`.
 	Since *Since `protobuf:"bytes,14,opt,name=since,proto3" json:"since,omitempty"`
 	// What to do if input that the job still needs no longer exists, for example because Kafka has
-	// deleted the messages. Default: fail.
+	// deleted the messages, or a followed file was deleted before it was read. Default: fail.
 	OnGap Gap `protobuf:"varint,15,opt,name=on_gap,json=onGap,proto3,enum=millrace.v1.Gap" json:"on_gap,omitempty"`
 	// Column types that override those detected in CSV and JSON, such as `price DOUBLE, seen TIMESTAMP`.
 	Types string `protobuf:"bytes,16,opt,name=types,proto3" json:"types,omitempty"`

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/connector"
@@ -53,7 +54,7 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 	engine := sql.NewEngine(options)
 
 	console := cmp.Or(a.config.Console, &Console{})
-	acceptsInputs := job.GetWriterId() != "" || slices.Contains(job.GetSpec().GetIfChanged(), pb.IfChanged_IF_CHANGED_KEEP)
+	following := followOptions(job, step)
 
 	return stream.New(step, job, stream.Deps{
 		StopRequested: console.StopStream, Draining: a.drainCtx.Done(), DryRun: console.DryRun,
@@ -81,7 +82,7 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 		OpenSource: func(ctx context.Context) (sources.Source, error) {
 			// The source outlives this attempt, so it takes nothing from the attempt's context but the lease.
 			ctx = remote.WithLease(context.Background(), remote.LeaseFromContext(ctx))
-			return a.openStreamSource(ctx, job.GetSpec().GetSource(), acceptsInputs)
+			return a.openStreamSource(ctx, job.GetSpec().GetSource(), following)
 		},
 		ReadsPipe:    console.Stdin != nil,
 		ConfirmLease: a.confirmDriverLease,
@@ -93,7 +94,7 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 	})
 }
 
-func (a *Agent) openStreamSource(ctx context.Context, spec *pb.Source, acceptsInputs bool) (sources.Source, error) {
+func (a *Agent) openStreamSource(ctx context.Context, spec *pb.Source, options connector.FollowOptions) (sources.Source, error) {
 	if spec.GetStdin() {
 		if a.config.Console == nil || a.config.Console.Stdin == nil {
 			return a.appendedInput(remote.LeaseFromContext(ctx)), nil
@@ -109,7 +110,21 @@ func (a *Agent) openStreamSource(ctx context.Context, spec *pb.Source, acceptsIn
 	if !follows {
 		return nil, processor.Fatal("a stream can't follow %s: use --incremental in place of --follow", opened.Traits().DisplayName)
 	}
-	return follower.Follow(connector.FollowOptions{StopsAtCurrentEnd: a.config.Console.isDryRun(), AllowsChangedInputs: acceptsInputs})
+	options.StopsAtCurrentEnd = a.config.Console.isDryRun()
+	return follower.Follow(options)
+}
+
+// followOptions returns the changes of its input that a stream accepts. Replaced part files do no harm if each record
+// only replaces the row with its key.
+func followOptions(job *workpb.JobContext, step *workpb.StreamStep) connector.FollowOptions {
+	allows := func(choice pb.IfChanged) bool { return slices.Contains(job.GetSpec().GetIfChanged(), choice) }
+	output := connectorspec.TraitsForSink(job.GetSpec().GetSink())
+	isStateless := len(step.GetKept()) == 0 && len(step.GetStateful()) == 0
+	upserts := output.CommitMode == connectorspec.CommitRows && output.UpsertsByKey
+	return connector.FollowOptions{
+		AllowsChangedInputs: job.GetWriterId() != "" || allows(pb.IfChanged_IF_CHANGED_KEEP),
+		AddsReplacedParts:   allows(pb.IfChanged_IF_CHANGED_ADD) || isStateless && upserts,
+	}
 }
 
 // jobSink returns a job's sink; nil if the result goes to the client.
@@ -140,12 +155,9 @@ const firstRecordWarningDelay = 2 * time.Second
 // sampleStreamStart finds a stream's start positions, and writes a sample of its first records to a file.
 func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec, hooks planner.SampleHooks) (*planner.StreamStart, error) {
 	start := &planner.StreamStart{}
-	input, err := a.openStreamSource(ctx, spec.GetSource(), false /* acceptsInputs */)
+	input, err := a.openStreamSource(ctx, spec.GetSource(), connector.FollowOptions{AddsReplacedParts: true} /* nothing is read yet */)
 	if err != nil {
 		return nil, err
-	}
-	if files, ok := input.(*sources.FileSource); ok {
-		files.OnSampledFileLost = hooks.OnFileLost
 	}
 
 	if since := spec.GetSource().GetSince(); since != nil {
@@ -191,6 +203,9 @@ func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec, hooks p
 	warnTimer.Stop()
 	if err == nil {
 		err = saveSample(text, name)
+	}
+	if files, ok := input.(*sources.FileSource); ok && err == nil {
+		start.AwaitedFiles, err = files.AwaitedFiles()
 	}
 	if err != nil {
 		os.RemoveAll(folder)

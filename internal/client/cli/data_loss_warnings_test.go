@@ -178,28 +178,6 @@ func TestIncremental_WarnsOfChangedColumns(t *testing.T) {
 	}
 }
 
-func TestStream_WarnsOfReplacedPartFiles(t *testing.T) {
-	skipWithoutSQL(t)
-	w := newWorkspace(t, nil)
-	addDay := func(day int) *exec.Cmd {
-		w.writeFile(fmt.Sprintf("%d.csv", day), fmt.Sprintf("v,k\n%d,a\n", day))
-		w.want(w.runLine("run --incremental 'SELECT sum(v) AS v FROM input' '*.csv' -o totals/ --output-format csv"), 0, "")
-		w.want(w.runLine("run --incremental 'SELECT v FROM input' '*.csv' -o rows/ --output-format csv"), 0, "")
-		return w.newCommand("run", "--follow", "--key", "both", "FROM input", "rows/", "totals/")
-	}
-	first := addDay(1)
-	w.runWithOutputHooks(first, func() {}, func() { _ = first.Process.Signal(syscall.SIGINT) })
-	kind := note.PartsReplaced
-	start, _, _ := strings.Cut(kind.Template, "$")
-	got := w.signalOnStderrText(addDay(2), start, syscall.SIGINT)
-	warns := func(folder string) bool {
-		return strings.Contains(got.stderr, kind.New("folder", folder).GetText())
-	}
-	if !warns("totals") || warns("rows") {
-		t.Error(got.stderr)
-	}
-}
-
 func TestWarnings_QuietHidesOnlyRoutineOnes(t *testing.T) {
 	w := newWorkspace(t, map[string]string{"in/a.txt": "a\n", "in/_b.txt": "b\n"})
 	const line = "run --quiet --command cat in -o out --output-name {name} --skip-existing"

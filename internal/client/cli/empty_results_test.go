@@ -146,28 +146,6 @@ func TestUpload_SendsEmptyResultAsNoRows(t *testing.T) {
 	}
 }
 
-func TestStream_WarnsOfFileLostWhileWaiting(t *testing.T) {
-	skipWithoutSQL(t)
-	for name, successor := range map[string]string{"wait ends": `{"msg":"b","error":"x"}` + "\n", "wait continues": ""} {
-		t.Run(name, func(t *testing.T) {
-			w := newWorkspace(t, map[string]string{"c.json": `{"msg":"a","error":null}` + "\n", "next": successor})
-			cmd := w.newCommand("run", "--follow", "SELECT msg, error FROM input", "c.json")
-			stderr, _ := cmd.StderrPipe()
-			if err := cmd.Start(); err != nil {
-				t.Fatal(err)
-			}
-			defer cmd.Wait()
-			defer cmd.Process.Signal(os.Interrupt)
-
-			awaitLineWith(t, stderr, firstWordsOf(note.WaitingForValues))
-			if err := os.Rename(filepath.Join(w.dir, "next"), filepath.Join(w.dir, "c.json")); err != nil {
-				t.Fatal(err)
-			}
-			awaitLineWith(t, stderr, firstWordsOf(note.LostWhileWaiting)+"c.json")
-		})
-	}
-}
-
 func TestIncremental_HeaderOnlyInput(t *testing.T) {
 	w := newEmptyInputWorkspace(t)
 	filter := []string{"run", "--incremental", "FROM input WHERE v > 5", "header.csv", "-o", "filtered.parquet/"}

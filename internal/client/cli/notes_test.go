@@ -306,11 +306,11 @@ func TestNotes_OfStreamsHaveWorkingRemedies(t *testing.T) {
 	skipWithoutSQL(t)
 	w := newWorkspace(t, noteCaseFiles)
 	w.want(w.run("", w.splitArgs("run --command cat a.txt -o in/c.txt.gz")...), 0, "")
-	args := w.splitArgs("run --follow 'SELECT DISTINCT line, year(now()) > 0 a FROM input' in")
-	w.signalOnStderrText(w.newCommand(append(args, "--events=events")...), "now()", syscall.SIGINT)
+	args := w.splitArgs("run --follow 'SELECT DISTINCT line, true a FROM input' in")
+	w.signalOnStderrText(w.newCommand(append(args, "--events=events")...), firstWordsOf(note.UnboundedDistinct), syscall.SIGINT)
 	notes := w.readNotesFromEvents("events")
 	skipped := note.SkippedCompressed.FindIn(notes)
-	if skipped == nil || note.UnboundedDistinct.FindIn(notes) == nil || note.StoppedClock.FindIn(notes) == nil {
+	if skipped == nil || note.UnboundedDistinct.FindIn(notes) == nil {
 		t.Fatal(notes)
 	}
 	w.rerunWithRemedy(args, skipped, 0, remedyCase{wantStdout: "line,a\na,true\nb,true\n"})

@@ -62,8 +62,8 @@ func TestSchemaInference_StreamWarnsWhileRunning(t *testing.T) {
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"a.csv": "AD,Andorra\nAT,Austria\n"})
 	const note = "begins with a header (--csv-header=false"
-	got := w.signalOnStderrText(w.newCommand("run", "--follow", "--sql", "SELECT DISTINCT *, now() FROM input", "a.csv"), note, syscall.SIGINT)
-	for _, want := range []string{note, "DISTINCT remembers every key", "now() always returns"} {
+	got := w.signalOnStderrText(w.newCommand("run", "--follow", "--sql", "SELECT DISTINCT * FROM input", "a.csv"), note, syscall.SIGINT)
+	for _, want := range []string{note, "DISTINCT remembers every key"} {
 		if strings.Count(got.stderr, want) != 1 {
 			t.Error(got.stderr)
 		}

@@ -2,10 +2,13 @@ package cli
 
 import (
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 const twoEventsJSON = `{"ts":"2020-01-01 00:00:00","id":1,"s":500}` + "\n" + `{"ts":"2020-01-01 00:05:00","id":1,"s":200}` + "\n"
@@ -99,23 +102,103 @@ func TestStreamSQL_RejectsEachClauseWithOwnReason(t *testing.T) {
 	}
 }
 
-// A stream that deletes rows from a table refuses a join without ORDER BY. The join could move a delete behind a
+// A job that changes rows by key refuses a join whose order can't be restored. The join could move a delete behind a
 // later row that inserts the same key again.
-func TestStreamSQL_DeletesAfterJoinNeedOrderBy(t *testing.T) {
+func TestStreamSQL_JoinThatCannotKeepOrderNeedsOrderBy(t *testing.T) {
 	skipWithoutSQL(t)
 	w := newWorkspace(t, nil)
-	for _, queries := range []string{
+	table := " --format json - -o '" + unusedTableURL(t) + "&delete=d' "
+	const join = "--sql 'SELECT id, n IS NULL AS d FROM (SELECT DISTINCT id FROM batch) LEFT JOIN (SELECT 1 AS n) ON n = id"
+	w.want(w.run(twoEventsJSON, w.splitArgs("run --follow"+table+join+"'")...), 1, "", "ORDER BY kafka_offset")
+	if got := w.run(twoEventsJSON, w.splitArgs("run --follow --explain"+table+join+" ORDER BY id'")...); got.exitStatus != 0 {
+		t.Errorf("with ORDER BY: %+v", got)
+	}
+}
+
+// unusedTableURL returns the URL of a table with the key id, for jobs that end before they connect to it.
+func unusedTableURL(t *testing.T) string {
+	server := httptest.NewServer(http.NotFoundHandler())
+	t.Cleanup(server.Close)
+	return "postgres://me@" + server.Listener.Addr().String() + "/db?table=t&key=id"
+}
+
+const usersJSON = `{"id": 1, "version": 1, "city": "Rome"}` + "\n" + `{"id": 1, "version": 2, "city": "Graz"}` + "\n"
+
+func TestStreamSQL_JoinKeepsOrderForTable(t *testing.T) {
+	longtest.Skip(t)
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{"cities.csv": "city,land\nGraz,AT\n"})
+	startPostgres(w)
+	database := strings.TrimPrefix(w.extraEnv[len(w.extraEnv)-1], "DATABASE=")
+	const join = " FROM input LEFT JOIN 'cities.csv' USING (city)"
+
+	for i, c := range []struct {
+		options string
+		stages  []string
+	}{
+		{"", []string{"SELECT id, version, land" + join}},
+		{"", []string{"SELECT *" + join, "SELECT id, version, land FROM input"}},
+		{"", []string{"SELECT DISTINCT id, version, land" + join}},
+		{"&delete=gone", []string{"SELECT id, version, land, land IS NULL AS gone" + join}},
+	} {
+		table := fmt.Sprint(database, "?table=users", i)
+		args := []string{"run", "--follow", "-", "-o", table + "&key=id" + c.options}
+		for _, query := range c.stages {
+			args = append(args, "--sql", query)
+		}
+		w.want(w.run(usersJSON, args...), 0, "")
+		w.want(w.run("", "run", "FROM input", table), 0, "id,version,land\n1,2,AT\n")
+	}
+
+	// A finite job may shuffle its joins, so it can't restore their order.
+	deletes := []string{"run", "--format", "json", "-", "-o", database + "?table=users3&key=id&delete=d"}
+	for _, stages := range []string{
 		"--sql 'SELECT id, n IS NULL AS d FROM input LEFT JOIN (SELECT 1 AS n) ON n = id'",
 		"--sql 'SELECT id, id IN (SELECT 1) AS d FROM input' --sql 'FROM input'",
 	} {
-		got := w.run(twoEventsJSON, w.splitArgs("run --follow --format json - -o 'postgres://me@127.0.0.1:1/db?table=t&key=id&delete=d' "+queries)...)
-		if got.exitStatus == 0 || !strings.Contains(got.stderr, "ORDER BY kafka_offset") {
-			t.Errorf("%s: %+v", queries, got)
-		}
+		w.want(w.run(usersJSON, append(deletes, w.splitArgs(stages)...)...), 1, "", "ORDER BY kafka_offset")
 	}
-	upserts := "run --follow --explain --format json - -o 'postgres://me@127.0.0.1:1/db?table=t&key=id' --sql 'FROM input LEFT JOIN (SELECT 1 AS n) ON n = id'"
-	if got := w.run(twoEventsJSON, w.splitArgs(upserts)...); !strings.Contains(got.stdout+got.stderr, formatNoteText(note.JoinReorders, "stage", "1")) {
-		t.Errorf("upserts: %+v", got)
+
+	// This is the alternative to a HAVING that would leave a stale row.
+	const totals = "SELECT id, sum(version) AS total, (total < 2) IS NOT TRUE AS gone FROM input GROUP BY id"
+	w.want(w.run(usersJSON, "run", "--follow", "--batch", "1", totals, "-", "-o", database+"?table=low&key=id&delete=gone"), 0, "")
+	w.want(w.run("", "run", "SELECT count(*) AS n FROM input", database+"?table=low"), 0, "n\n0\n")
+}
+
+func TestStreamSQL_JoinKeepsOrderForFunctionWithState(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{"cities.csv": "city,land\nGraz,AT\n", "f.py": "def f(r, state): return {'version': r['version']}\n"})
+	got := w.run(usersJSON, "run", "--follow", "-", "--sql", "FROM input LEFT JOIN 'cities.csv' USING (city)",
+		"--python", "f.py:f", "--state-by", "id")
+	w.want(got, 0, `{"version":1}`+"\n"+`{"version":2}`+"\n")
+}
+
+func TestStreamSQL_RefusesStoppedClock(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, nil)
+	const totals = "SELECT id, max(ts) AS latest FROM input GROUP BY id"
+	for stages, isRefused := range map[string]bool{
+		"SELECT count(*) AS n FROM input WHERE ts <= now()":                                             true,
+		"SELECT count(*) FILTER (ts <= current_timestamp) AS n FROM input":                              true,
+		"SELECT today() - ts::DATE AS days, count(*) FROM input GROUP BY days":                          true,
+		"SELECT DISTINCT ON (id, today()) * FROM input":                                                 true,
+		totals + " HAVING latest < now()":                                                               true,
+		"FROM input WHERE ts <= now();" + totals:                                                        true,
+		"SELECT today() AS day FROM input;SELECT day, count(*) FROM input GROUP BY day":                 true,
+		"SELECT count(*) FROM input WHERE ts <= now() GROUP BY session_start(INTERVAL 1 HOUR, ts)":      true,
+		"SELECT count(*), now() FROM input GROUP BY time_buckets(INTERVAL 2 HOUR, INTERVAL 1 HOUR, ts)": false,
+		"FROM input WHERE ts <= now()":                                                                  false,
+		"SELECT DISTINCT ON (id) *, now() AS started FROM input":                                        false,
+		totals + ";FROM input WHERE latest < now()":                                                     false,
+	} {
+		args := w.splitArgs("run --follow --explain --events=events --format json -")
+		for query := range strings.SplitSeq(stages, ";") {
+			args = append(args, "--sql", query)
+		}
+		got := w.run(twoEventsJSON, args...)
+		if (got.exitStatus != 0) != isRefused || (note.StoppedClock.FindIn(w.readNotesFromEvents("events")) != nil) != isRefused {
+			t.Errorf("%s: got %+v, want a refusal: %t", stages, got, isRefused)
+		}
 	}
 }
 
@@ -182,11 +265,16 @@ func TestStreamSQL_FilterRunsBeforeTimeIsValidated(t *testing.T) {
 	}
 }
 
-func TestStreamSQL_WarnsOfFilterOnChangingGroups(t *testing.T) {
+func TestStreamSQL_RefusesFilterThatLeavesStaleRows(t *testing.T) {
 	skipWithoutSQL(t)
-	const totals, table = "SELECT id, sum(s) AS total FROM input GROUP BY id", " -o 'postgres://me@127.0.0.1:1/db?table=t&key=id'"
+	const totals = "SELECT id, sum(s) AS total FROM input GROUP BY id"
+	url := unusedTableURL(t)
+	table := " -o '" + url + "'"
 	const windows = `"SELECT id, median(s) AS m FROM input GROUP BY id, date_trunc('hour', ts) HAVING m < 5"`
-	w := newWorkspace(t, nil)
+	w := newWorkspace(t, map[string]string{
+		"f.py":     "def f(r): return True\n",
+		"job.yaml": "stages: [{sql: '" + totals + "'}, {python: 'f.py:f', python_options: {filter: true}}]",
+	})
 	for args, want := range map[string]bool{
 		`"` + totals + ` HAVING total < 5" --results changes`:                               true,
 		`"FROM (` + totals + `, date_trunc('hour', ts)) WHERE total < 5" --results changes`: true,
@@ -194,12 +282,31 @@ func TestStreamSQL_WarnsOfFilterOnChangingGroups(t *testing.T) {
 		windows + " --results changes":                                                      true,
 		windows:                                                                             false,
 		`--sql "` + totals + `" --sql "FROM input WHERE id < 5"`:                            false,
-		`"SELECT id, sum(s) < 5 AS ok FROM input WHERE s > 1 GROUP BY id"`:                  false,
+		`"` + totals + ` HAVING total > 5"`:                                                 true,
+		`"` + totals + ` HAVING count(*) < 5"`:                                              true,
+		`"` + totals + ` HAVING count(*) = 5"`:                                              true,
+		`"` + totals + ` HAVING count(*) > 5 OR min(s) > 1"`:                                true,
+		`"` + totals + ` HAVING count(*) > 5"`:                                              false,
+		`"` + totals + ` HAVING 5 <= count(DISTINCT s) AND (min(s) < 1.5 OR max(ts) - min(ts) > INTERVAL 1 HOUR)"`: false,
+		`"` + totals + ` HAVING id IN (SELECT 1)"`: false,
+		`"SELECT id, median(s) FROM input JOIN (SELECT 1 AS id) USING (id) GROUP BY id, date_trunc('hour', ts)" --results changes`:       false,
+		`"SELECT id, count(*) FROM input WHERE s > 1 GROUP BY id, time_buckets(INTERVAL 2 HOUR, INTERVAL 1 HOUR, ts)" --results changes`: false,
+		`--sql "SELECT id, count(*) AS n FROM input GROUP BY id" --sql "FROM input WHERE n > 5"`:                                         false,
+		`--sql "` + totals + `" --sql "FROM input JOIN (SELECT 1 AS id) USING (id)"`:                                                     false,
+		`--sql "` + totals + `" --sql "FROM input JOIN (SELECT 1 AS total) USING (total)"`:                                               true,
+		"job.yaml": true,
+		`"SELECT id, sum(s) < 5 AS ok FROM input WHERE s > 1 GROUP BY id"`: false,
 	} {
-		got := w.run(twoEventsJSON, w.splitArgs("run --follow --explain --format json --events=events "+args+" -"+table)...)
-		if got.exitStatus != 0 || (note.StaleRows.FindIn(w.readNotesFromEvents("events")) != nil) != want {
-			t.Errorf("%s: got %+v, want a note: %t", args, got, want)
+		got := w.run(twoEventsJSON, w.splitArgs("run --follow --explain --format json "+args+" -"+table)...)
+		if (got.exitStatus != 0) != want || strings.Contains(got.stderr, firstWordsOf(note.StaleRows)) != want {
+			t.Errorf("%s: got %+v, want a refusal: %t", args, got, want)
 		}
+	}
+
+	marked := "SELECT id, sum(s) > 9 AS gone FROM input GROUP BY id HAVING sum(s) < 5 OR gone"
+	got := w.run(twoEventsJSON, "run", "--follow", "--explain", marked, "-", "-o", url+"&delete=gone")
+	if got.exitStatus != 0 {
+		t.Errorf("with delete=: %+v", got)
 	}
 }
 

@@ -95,8 +95,8 @@ func (c *specChecker) checkIfChanged(spec *pb.JobSpec) {
 		c.addError(at, "has both add and skip", "choose one")
 	case replaces && (adds || skips):
 		c.addError(at, "has replace together with add or skip", "choose one")
-	case (adds || skips || replaces) && spec.GetFollow() != nil:
-		c.addError(at, "can only be keep in a stream", "a stream reads a changed file as a new one")
+	case (skips || replaces) && spec.GetFollow() != nil:
+		c.addError(at, "can only be keep or add in a stream", "a stream reads a changed file as a new one")
 	}
 }
 
@@ -106,10 +106,14 @@ func (c *specChecker) checkBookmark(spec *pb.JobSpec) {
 	const lacksName = "needs a name for its bookmark, because this output can't record which runs have written to it"
 	const addName = "add --key NAME, or write to a folder, a table or a topic"
 
+	// These are the remedies for replaced part files, which also stop a stream that has no bookmark.
+	followsFiles := spec.GetFollow() != nil && len(spec.GetSource().GetFiles()) > 0
+	onlyAddsParts := followsFiles && slices.Equal(spec.GetIfChanged(), []pb.IfChanged{pb.IfChanged_IF_CHANGED_ADD})
+
 	// Only the first of these options that is set gets an error, because all would have the same cause.
 	for _, option := range []fieldPresence{
 		{"incremental", spec.GetIncremental()}, {"bookmark", spec.GetBookmark() != ""},
-		{"if_changed", len(spec.GetIfChanged()) > 0}, {"start_over", spec.GetStartOver()},
+		{"if_changed", len(spec.GetIfChanged()) > 0 && !onlyAddsParts}, {"start_over", spec.GetStartOver() && !followsFiles},
 	} {
 		switch {
 		case !option.isSet:

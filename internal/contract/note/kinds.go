@@ -322,8 +322,23 @@ var (
 	StreamLate = defineKind("stream_late", Notice,
 		"$time UTC: dropped $records that came too late; $1 keeps windows open longer, and $2 sends such records to the dead letters",
 		withUserValue(setField("follow.late", "")), setField("follow.keep_late", "true"))
-	StreamInput = defineKind("stream_input", Notice, "$time UTC: $message")
-	StreamWaits = defineKind("stream_waits", Notice,
+	FileGap = defineKind("file_gap", Error,
+		"$file was truncated, replaced or removed before the stream had read at least $bytes of it, and no file in its folder "+
+			"contains them: put the old file back into that folder, under any name; or $1 continues without its records",
+		setField("source.on_gap", "skip"))
+	SkippedFileGap = defineKind("skipped_file_gap", Notice,
+		"skipped at least $bytes of $file, which was truncated, replaced or removed before the stream had read them")
+	FileTruncated = defineKind("file_truncated", Notice,
+		"$file was truncated or overwritten, and is read from its start. Its folder has no copy of the old content, "+
+			"so bytes written just before that may be lost: rotate logs by renaming them")
+	StoppedBeforeBatch = defineKind("stopped_before_batch", Notice,
+		"the stream stops without results for $bytes bytes of standard input, which it can't read again: "+
+			"to finish all records, close standard input instead of stopping the stream")
+	GroupNotCommitted = defineKind("group_not_committed", Notice,
+		"cannot commit offsets to the consumer group $group: $error "+
+			"(check that the user has Read permission on the group, and that it has no consumers)")
+	WaitingForRegistry = defineKind("waiting_for_registry", Notice, "$error; the stream waits for it")
+	StreamWaits        = defineKind("stream_waits", Notice,
 		"$time UTC: the stream waits and keeps trying, because $cause. A record is sent to the dead letters if it still "+
 			"fails after another call has succeeded (or immediately, with $1). The last error: $error",
 		setFieldWithFlag("retries", "0", "retries", "0"))
@@ -403,11 +418,8 @@ var (
 		"left out $files $file, because it may duplicate $old, which was read earlier and no longer "+
 			"exists: $1 reads the file as a new one; or $2 treats it as already read",
 		ifChangedAdd, ifChangedSkip)
-	PartsReplaced = defineKind("parts_replaced", Notice,
-		"new part files have replaced all the files that the stream has read in $folder: if they come from "+
-			"updated totals or an overwrite, the stream now reads the same records again")
 	InputRebuilt = defineKind("input_rebuilt", Error,
-		"new part files have replaced those that earlier runs have read in $folder, for example after updated totals or an "+
+		"new part files have replaced those that were read earlier in $folder, for example after updated totals or an "+
 			"overwrite: if the new files contain only new records, $1 adds them; otherwise $2 deletes this job's result and "+
 			"reads all input again; if the input consists of totals, every run needs that option",
 		ifChangedAdd, addOverwriteFlag)
@@ -510,10 +522,6 @@ var (
 	WaitingForValues = defineKind("waiting_for_values", Notice,
 		"the stream waits for values of $columns, from which it infers the types: to start without them, declare each type, as in $1",
 		setField("source.types", "$column DOUBLE"))
-	LostWhileWaiting = defineKind("lost_while_waiting", Warning,
-		"the stream could not read any records of $file, which was rotated away or overwritten during the wait for values: "+
-			"include rotated files in the input, or avoid the wait by declaring each type, as in $1",
-		setField("source.types", "price DOUBLE"))
 	DateOrderChanged = defineKind("date_order_changed", Error,
 		"the new dates in the column \"$column\" fit only $format, but earlier runs read it as $old: if only the new files are written "+
 			"that way, add $1; otherwise the earlier dates are wrong, and $2 deletes the output and builds it again",
@@ -587,11 +595,7 @@ var (
 	PlanDetail     = defineKind("plan_detail", Remark, "$detail")
 	LargeBroadcast = defineKind("large_broadcast", Warning,
 		"each batch reads all of $name, which may not fit in memory; an equality join (=) would partition it instead")
-	UnusedTable  = defineKind("unused_table", Warning, "no stage reads the table $name: use it in a query, or leave it out")
-	JoinReorders = defineKind("join_reorders", Warning,
-		"stage $stage contains a join, which can change the order of the rows, "+
-			"so an older row of a key may replace a newer one in the table: if "+
-			"keys repeat, use FROM batch instead of FROM input and sort the result, as in FROM batch JOIN … ORDER BY kafka_offset")
+	UnusedTable       = defineKind("unused_table", Warning, "no stage reads the table $name: use it in a query, or leave it out")
 	UnboundedDistinct = defineKind("unbounded_distinct", Warning,
 		"in this stream, DISTINCT remembers every key, using about 40 bytes each: to forget old keys, "+
 			"specify the time column and a lateness limit, as in ORDER BY ts with --late 1h")
@@ -599,17 +603,18 @@ var (
 		"this stream groups without a time window, so it writes running totals: a group's row is written again whenever it changes. For "+
 			"one row per window, GROUP BY time_bucket(INTERVAL '1 minute', ts); if you want totals, $1 hides this note",
 		setField("follow.results", "changes"))
-	StaleRows = defineKind("stale_rows", Warning,
-		"the output may keep outdated rows, because a stream doesn't delete the row of a group that stops passing the filter in "+
-			"stage $stage. To mark such groups, replace the filter with a column, as in (total < 5) IS NOT TRUE AS gone. "+
-			"If the output is PostgreSQL, add &delete=gone to its URL to delete the marked rows")
+	StaleRows = defineKind("stale_rows", Error,
+		"the table would keep outdated rows, because a stream doesn't delete the row of a group that stops passing the filter or "+
+			"join in stage $stage. Replace the condition with a column, as in (total < 5) IS NOT TRUE AS gone, and add &delete=gone "+
+			"to the output's URL; or write all groups, and filter them in the database")
 	TimeAfterFilter = defineKind("time_after_filter", Warning,
 		"a function or program computes the timestamps for the windows and also drops records. "+
 			"Dropped records can't close a window, so while input arrives, each window waits for a later record that the step keeps: "+
 			"return every record, and filter in a later query")
-	StoppedClock = defineKind("stopped_clock", Warning,
-		"in this stream, now() always returns the job's start time, up to the last stage with GROUP BY or "+
-			"DISTINCT: use a timestamp from the records, or call now() in a later stage")
+	StoppedClock = defineKind("stopped_clock", Error,
+		"stage $stage has a condition or a key that depends on the current time. Up to a stream's last GROUP BY or DISTINCT, "+
+			"now() always returns the job's start time. Use a timestamp from the records, or move a condition on the groups to a "+
+			"later stage. To skip old records, remove the condition and set source.since, as in --since 1h")
 )
 
 // The notes about a job's progress.

@@ -49,7 +49,7 @@ var requestedLosses = []lossGroup{
 		StreamDeadLetterSum,
 	}},
 	{"--if-changed", []*Kind{SkippedChanged, AddedTwice, ReplacedRuns, SkippedCommits, AppendMayRepeat, PartsGone}},
-	{"--on-gap", []*Kind{SkippedMessages}},
+	{"--on-gap", []*Kind{SkippedMessages, SkippedFileGap}},
 	{"--skip-existing", []*Kind{SkippedExisting}},
 	{"--csv-strict=false", []*Kind{SurplusFields}},
 	{"--keep-warm", []*Kind{ReusedProcess}},
@@ -87,13 +87,14 @@ var acceptedLosses = []lossGroup{
 	{"Somebody else has changed the input or the output, often on purpose.", []*Kind{
 		UnseenChanges, TableRefilled, KeptMarker, FailedGone, AdoptedOutputs, FileMissing, OutputWasRemoved, FilesGone,
 	}},
-	{"File systems offer no snapshot of files that are being written.", []*Kind{UnfinishedRecord, WaitingInput, UnlistedFiles}},
+	{"File systems offer no snapshot of files that are being written.", []*Kind{UnfinishedRecord, WaitingInput, UnlistedFiles, FileTruncated}},
+	{"The user has stopped the stream, and a pipe can't be read again.", []*Kind{StoppedBeforeBatch}},
 	{"A job reads what its account may see.", []*Kind{RowSecurity}},
 	{"A watermark can follow only the times that the records have.", []*Kind{StreamTimeless, StreamFutureTimes, TimeAfterFilter}},
 	{"A mount or a clock is wrong, which Millrace can't tell from a correct one.", []*Kind{HostPassedOver, CursorAhead}},
 	{"A stream keeps running with the columns, windows and files that it has, and doesn't hold back what misses them.", []*Kind{
-		DroppedLate, StreamLate, StreamInput, UnknownField, UnknownFieldsSum, TableLacksColumn, PartsReplaced, LostWhileWaiting,
-		StreamSharedCSV, JoinReorders, StaleRows, StoppedClock,
+		DroppedLate, StreamLate, UnknownField, UnknownFieldsSum, TableLacksColumn,
+		StreamSharedCSV,
 	}},
 }
 
@@ -104,4 +105,5 @@ var harmlessKinds = []*Kind{
 	StreamContinues, ShortBatches, StreamInputFull, StreamResultsFull, StreamEarlierResults, SchemaChanged, RenamedFiles,
 	WaitingForTransactions, NoOutputFile, WaitingForValues, Misnamed, LargeBroadcast, UnusedTable, UnboundedDistinct, RunningTotals,
 	ClientNotice, SpeculationNeedsWorker, RetryRepeats, RetryStartsOver, RetryAppends, OutputOnWorkers, ChildAwaited, FunctionNotSent,
+	GroupNotCommitted, WaitingForRegistry,
 }

@@ -290,6 +290,8 @@ type FollowOptions struct {
 	StopsAtCurrentEnd bool
 	// AllowsChangedInputs lets the stream continue although its saved positions belong to other inputs.
 	AllowsChangedInputs bool
+	// AddsReplacedParts lets the stream read part files that have replaced those of another job's output.
+	AddsReplacedParts bool
 }
 
 // OpenSource returns the source that a job or one of its tables names, and its connector.

@@ -123,31 +123,20 @@ func (b *stageBuilder) refuseMadeUpTypes(ctx context.Context) error {
 type SampleHooks struct {
 	// IsEnough reports whether the stream can be planned from a sample.
 	IsEnough func(sample *StreamStart) bool
-	// OnFileLost receives the name of a file that was rotated away or overwritten before the stream could read it.
-	OnFileLost func(name string)
 }
 
-// newSampleHooks returns hooks that tell the user what a stream is waiting for, and which files it has lost meanwhile.
+// newSampleHooks returns hooks that tell the user what a stream is waiting for.
 func (p *planner) newSampleHooks(ctx context.Context, follower connector.StreamSource) SampleHooks {
 	findMissingColumns := p.newMissingColumnFinder(ctx, follower)
-	var waiting *pb.Note
-	var losses []*pb.Note
-	report := func() { p.deps.OnWait(note.AppendUnique(slices.Clone(losses), waiting)) }
-
 	return SampleHooks{
 		IsEnough: func(sample *StreamStart) bool {
 			columns := findMissingColumns(sample)
 			if len(columns) == 0 {
 				return true
 			}
-			waiting = note.WaitingForValues.New("columns", note.JoinTruncated(columns), "column", jobspec.QuoteIdentifierIfNeeded(columns[0]))
-			report()
+			waiting := note.WaitingForValues.New("columns", note.JoinTruncated(columns), "column", jobspec.QuoteIdentifierIfNeeded(columns[0]))
+			p.deps.OnWait([]*pb.Note{waiting})
 			return false
-		},
-		OnFileLost: func(name string) {
-			losses = note.MergeAttemptNotes(losses, note.LostWhileWaiting.New("file", name))
-			p.addNote(lastOf(losses)) // the wait may end before the worker's next report
-			report()
 		},
 	}
 }

@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -38,7 +39,10 @@ type jobNode struct {
 	// stableColumns marks the columns whose values, once they appear in one run's result, appear in all later results;
 	// see sqlsplit.StableColumns. It is set if the node's records are computed from totals.
 	stableColumns []bool
-	// currentTimeUse describes how the stage's query depends on the current time. It is set only in an incremental job.
+	// columnTrends says how each column changes when a stream updates a group; see stageBuilder.checkRowsStay.
+	columnTrends []logicalplan.Trend
+	// currentTimeUse describes how the stage's query depends on the current time. It is set only in an incremental job
+	// or a stream.
 	currentTimeUse sqlsplit.ClockUse
 	// readerCount counts the reads of the node by later stages.
 	readerCount int

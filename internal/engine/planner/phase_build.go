@@ -121,9 +121,8 @@ type stageBuilder struct {
 	repartitionKeysByStage map[*workpb.StagePlan]string
 	// volatileQueries are the queries that may return different rows each time they run.
 	volatileQueries []*workpb.SqlStep
-	// reorderingJoinStage names the stage whose join may have changed the order of the records; see
-	// trackJoinReordering.
-	reorderingJoinStage string
+	// reorderingJoins are the stages whose joins may have changed the order of the records; see trackJoinReordering.
+	reorderingJoins []*reorderingJoin
 	// statefulQueries describes the queries, among those added so far, whose state an incremental job carries between
 	// runs.
 	statefulQueries []*bookmarkpb.CarriedQuery

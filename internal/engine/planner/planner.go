@@ -150,6 +150,8 @@ type StreamStart struct {
 	// PositionsByFragment holds the position at which reading begins, for each fragment that is not read from its
 	// start.
 	PositionsByFragment map[string]int64
+	// AwaitedFiles becomes workpb.StreamStep.AwaitedFiles.
+	AwaitedFiles []byte
 	// WindowCutoff is the time before which windows are left out. If it is zero, no windows are left out.
 	WindowCutoff time.Time
 }

@@ -8,7 +8,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
@@ -24,7 +23,7 @@ import (
 // preparePythonInput adds the steps that convert the current records to the input that a Python function expects.
 func (b *stageBuilder) preparePythonInput(ctx context.Context, step *workpb.PythonStep) error {
 	o := step.GetOptions()
-	if err := b.prepareStatefulFunction(step); err != nil {
+	if err := b.prepareStatefulFunction(ctx, step); err != nil {
 		return err
 	}
 	if !b.lastOutput.hasPerCallSchema {
@@ -97,8 +96,8 @@ func (b *stageBuilder) filterOrSetColumnOutput(o *pb.PythonOptions, declared []*
 	out.hasPerBatchSchema = b.lastOutput.hasPerBatchSchema
 	switch {
 	case o.GetFilter():
-		if b.upsertsGroups() {
-			b.addNote(note.StaleRows.New("stage", b.stageName))
+		if b.mustKeepGroups() {
+			return out, errStaleRows(b.stageName)
 		}
 		out.isSourceLines = b.passesLinesAsStrings()
 	case len(declared) == 0: // the column's type is unknown until the function runs

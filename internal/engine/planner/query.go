@@ -72,7 +72,7 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return b.annotateQueryError(s, err)
 	}
 	split = b.withFieldMetadata(ctx, split)
-	b.trackJoinReordering(split.Traits)
+	b.trackJoinReordering(split)
 
 	if err := b.checkQueryReadsNoLostIndex(ctx, query, split); err != nil {
 		return err
@@ -83,7 +83,11 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 	for _, name := range split.VolatileFunctions {
 		b.addNote(note.NewPlanDetail("stage " + b.stageName + ": " + name + "() is evaluated again for each batch and each retry"))
 	}
-	b.warnIfRowsGoStale(ctx, split, split.WholeQuery, split.BatchColumns, b.inputNode.stableColumns)
+	if isStream {
+		if err := b.checkStreamQuery(ctx, split); err != nil {
+			return err
+		}
+	}
 
 	if len(b.lastOutput.windowColumns) > 0 && !split.ReadsBatchTable {
 		return b.addPerWindowQuery(ctx, s, split)
@@ -496,6 +500,7 @@ func (b *stageBuilder) addSQLStep(step *workpb.SqlStep, traits sqlsplit.Traits, 
 	step.Members = b.lastOutput.checkedJSONObjects
 	step.Unread = b.lastOutput.unusedColumns
 	b.applyQueryTraits(step, traits)
+	b.trackJoinStep(step, traits)
 	return b.addStep(&workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}, "sql", out)
 }
 

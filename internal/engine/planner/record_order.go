@@ -1,19 +1,18 @@
 package planner
 
 import (
+	"context"
 	"slices"
 
-	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // This file checks the options that depend on the order of records. sink.unordered delivers each result as soon as it
-// is ready, which requires that no later step waits for all results. Conversely, deletes and upserts in a database
-// rely on the order of a key's records, which a join may change.
+// is ready, which requires that no later step waits for all results. Conversely, deletes, upserts, the keys of
+// messages and functions with state rely on the order of a key's records, which a join may change.
 
 const unorderedSinkErrorFormat = "results can't come as the invocations or calls end, because %s: %sleave out the job's sink.unordered"
 
@@ -37,31 +36,61 @@ func (b *stageBuilder) checkUnorderedSink() error {
 	return nil
 }
 
-// trackJoinReordering updates b.reorderingJoinStage for a query. A join may change the order of the records, so the
-// stage's name is recorded. A query that sorts or groups makes the earlier order irrelevant, so the name is cleared.
-func (b *stageBuilder) trackJoinReordering(query sqlsplit.Traits) {
-	if query.SortsOrGroups {
-		b.reorderingJoinStage = ""
+// reorderingJoin is a stage whose join may change the order of the records.
+type reorderingJoin struct {
+	stageName string
+	step      *workpb.SqlStep // the first step of the stage's query; nil until it is added
+}
+
+// trackJoinReordering updates b.reorderingJoins for a query. A join may change the order of the records, whereas a query
+// that sorts or groups makes the earlier order irrelevant.
+func (b *stageBuilder) trackJoinReordering(query *sqlsplit.SplitPlan) {
+	// In a stream, the ORDER BY of a DISTINCT only names the records' time.
+	isStreamDistinct := b.spec.GetFollow() != nil && query.Kind != sqlsplit.PerBatch && query.StreamGrouping == nil
+	if query.SortsOrGroups && !isStreamDistinct {
+		b.reorderingJoins = nil
 	} else if query.HasJoinOrSubquery {
-		b.reorderingJoinStage = b.stageName
+		b.reorderingJoins = append(b.reorderingJoins, &reorderingJoin{stageName: b.stageName})
 	}
 }
 
-// checkDeleteOrdering refuses a job in which a delete could overtake other changes to the same key. For example, a LEFT
-// JOIN returns the unmatched records last, and most deletes are unmatched. If a stream's upserts could be
-// reordered, it only warns, because each key may occur just once.
-func (b *stageBuilder) checkDeleteOrdering() error {
-	if b.sinkTraits.CommitMode != connectorspec.CommitRows || b.reorderingJoinStage == "" {
-		return nil
+// trackJoinStep records the step that runs the join of the current stage.
+func (b *stageBuilder) trackJoinStep(step *workpb.SqlStep, query sqlsplit.Traits) {
+	if len(b.reorderingJoins) > 0 && lastOf(b.reorderingJoins).step == nil && query.HasJoinOrSubquery {
+		lastOf(b.reorderingJoins).step = step
 	}
-	if !b.sinkTraits.DeletesByKey {
-		if b.sinkTraits.UpsertsByKey && b.spec.GetFollow() != nil && b.grouping == nil {
-			b.addNote(note.JoinReorders.New("stage", b.reorderingJoinStage))
+}
+
+// restoreInputOrder makes a stream's joins so far return their rows in the order of their input. It returns the name of
+// a stage for which that is impossible, or "". It is always impossible in a finite job, which may shuffle its joins.
+func (b *stageBuilder) restoreInputOrder(ctx context.Context) (unorderedStage string, _ error) {
+	for _, join := range b.reorderingJoins {
+		if b.spec.GetFollow() == nil {
+			return lastOf(b.reorderingJoins).stageName, nil
 		}
+		ordered, err := sqlsplit.KeepInputOrder(ctx, b.sqlEngine, join.step.GetQuery(), join.step.GetColumns())
+		if err != nil || ordered == "" {
+			return join.stageName, err
+		}
+		join.step.Query = ordered
+	}
+	b.reorderingJoins = nil
+	return "", nil
+}
+
+// keepOrderForSink makes sure that no change of a key overtakes a later one, if the sink applies changes by key. For
+// example, a LEFT JOIN returns the unmatched records last, and most deletes are unmatched.
+func (b *stageBuilder) keepOrderForSink(ctx context.Context) error {
+	upsertsRecords := b.sinkTraits.UpsertsByKey && b.spec.GetFollow() != nil
+	if b.grouping != nil || !upsertsRecords && !b.sinkTraits.DeletesByKey {
 		return nil
 	}
-	return processor.Fatal("stage %s: a join or a subquery can put a delete before or after other changes of its key: "+
-		"read batch in place of input, and sort it, as in FROM batch LEFT JOIN … ORDER BY kafka_offset", b.reorderingJoinStage)
+	stage, err := b.restoreInputOrder(ctx)
+	if err != nil || stage == "" || b.continuesUnchangedStream() {
+		return err
+	}
+	return processor.Fatal("stage %s: a join or a subquery can put a change of a key before or after other changes of that key: "+
+		"read batch in place of input, and sort it, as in FROM batch LEFT JOIN … ORDER BY kafka_offset", stage)
 }
 
 // checkUnorderedStream refuses sink.unordered unless each record's results depend on that record alone.

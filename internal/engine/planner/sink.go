@@ -25,7 +25,7 @@ import (
 func (b *stageBuilder) addSink(ctx context.Context) error {
 	switch {
 	case b.sinkTraits.CommitMode == connectorspec.CommitRows:
-		if err := b.checkDeleteOrdering(); err != nil {
+		if err := b.keepOrderForSink(ctx); err != nil {
 			return err
 		}
 		return b.addDatabaseSink(ctx)

@@ -2,6 +2,7 @@ package planner
 
 import (
 	"cmp"
+	"context"
 	"slices"
 	"strings"
 
@@ -16,15 +17,21 @@ import (
 // a stream that process is the driver, and in a finite job the function runs in a stage with a single batch.
 
 // prepareStatefulFunction checks that a function with state can run here, and collects its input into one batch.
-func (b *stageBuilder) prepareStatefulFunction(step *workpb.PythonStep) error {
+func (b *stageBuilder) prepareStatefulFunction(ctx context.Context, step *workpb.PythonStep) error {
+	if !jobspec.HasKeyedState(step.GetOptions()) {
+		return nil
+	}
+
+	unordered, err := b.restoreInputOrder(ctx)
 	switch {
-	case !jobspec.HasKeyedState(step.GetOptions()):
+	case err != nil:
+		return err
 	case step.GetAsync():
 		return processor.Fatal("stage %s: a function with state can't be async, because the calls for a key must not overlap: "+
 			"do the waiting in another function before or after it", b.stageName)
-	case b.reorderingJoinStage != "":
+	case unordered != "":
 		return processor.Fatal("stage %s: a join or a subquery can change the order of a key's records, which a function with state "+
-			"relies on: join after the function, or end the query with ORDER BY (in a stream, over batch in place of input)", b.reorderingJoinStage)
+			"relies on: join after the function, or end the query with ORDER BY (in a stream, over batch in place of input)", unordered)
 	case b.spec.GetFollow() == nil:
 		b.collectIntoOneBatch(protocol.SingleBatchReasonPrefix + "the function keeps a state for each key")
 	}

@@ -216,7 +216,7 @@ func (p *planner) buildStreamPlan(ctx context.Context, start *StreamStart) error
 
 	for _, check := range []func() error{
 		b.checkStatefulNotGrouped, p.pinStateKeyColumns, b.checkStreamOptions, b.checkAlertOptions,
-		b.checkDeleteOrdering, p.checkUnusedOptions,
+		func() error { return b.keepOrderForSink(ctx) }, p.checkUnusedOptions,
 	} {
 		if err := check(); err != nil {
 			return err
@@ -238,6 +238,7 @@ func (p *planner) buildStreamPlan(ctx context.Context, start *StreamStart) error
 
 	step.Folders = p.source.inferred.PartitionColumns()
 	step.Start = start.PositionsByFragment
+	step.AwaitedFiles = start.AwaitedFiles
 	if !start.WindowCutoff.IsZero() {
 		step.Since = new(start.WindowCutoff.UnixMicro())
 	}
@@ -482,15 +483,6 @@ type streamAnalysis struct {
 	stepsUsingCurrentTime []*workpb.SqlStep
 }
 
-// freezeCurrentTime makes all steps so far see the time of planning as the current time, instead of the real time.
-// These steps feed the stream's state, and a replay must build the same state.
-func (b *stageBuilder) freezeCurrentTime() {
-	if len(b.stepsUsingCurrentTime) > 0 {
-		b.addNote(note.StoppedClock.New())
-	}
-	b.stepsUsingCurrentTime = nil
-}
-
 // addStatefulStreamQuery adds a stream's DISTINCT or aggregation.
 func (b *stageBuilder) addStatefulStreamQuery(ctx context.Context, s *pb.Stage, split *sqlsplit.SplitPlan) error {
 	added, err := b.tryAddStreamDistinct(ctx, s, split)
@@ -502,8 +494,7 @@ func (b *stageBuilder) addStatefulStreamQuery(ctx context.Context, s *pb.Stage, 
 			return err
 		}
 	}
-	b.freezeCurrentTime()
-	return nil
+	return b.freezeCurrentTime()
 }
 
 // addStreamAggregation adds a query that groups the records of a stream.
@@ -535,7 +526,9 @@ func (b *stageBuilder) addStreamAggregation(ctx context.Context, s *pb.Stage, sp
 	if err := b.checkGroupingAfterDistinct(w); err != nil {
 		return err
 	}
-	b.warnIfGroupsGoStale(ctx, split)
+	if err := b.checkRowsStay(ctx, split, slices.Repeat([]logicalplan.Trend{logicalplan.Constant}, len(split.BatchColumns))); err != nil {
+		return err
+	}
 	if w == nil {
 		if b.spec.GetFollow().GetResults() == pb.Results_RESULTS_UNSPECIFIED {
 			b.addNote(note.RunningTotals.New())
@@ -557,37 +550,6 @@ func (b *stageBuilder) addStreamAggregation(ctx context.Context, s *pb.Stage, sp
 func (b *stageBuilder) emitsGroupUpdates() bool {
 	results := b.spec.GetFollow().GetResults()
 	return b.grouping != nil && (results == pb.Results_RESULTS_CHANGES || b.grouping.Window == nil && results != pb.Results_RESULTS_FINAL)
-}
-
-// warnIfGroupsGoStale calls warnIfRowsGoStale for a stream's grouping query. If the state holds partial aggregates,
-// only the group keys count as values that never change. If it holds records, all columns do.
-func (b *stageBuilder) warnIfGroupsGoStale(ctx context.Context, split *sqlsplit.SplitPlan) {
-	if keepsPartialAggregates(split) {
-		isStable := slices.Repeat([]bool{true}, split.StreamGrouping.KeyColumnCount)
-		b.warnIfRowsGoStale(ctx, split, split.MergeQuery, split.PartialColumns, isStable)
-	} else {
-		b.warnIfRowsGoStale(ctx, split, split.WholeQuery, split.BatchColumns, slices.Repeat([]bool{true}, len(split.BatchColumns)))
-	}
-}
-
-// warnIfRowsGoStale warns if a query's filter may drop a group that was already written, which would leave a stale row
-// in an output with keys. isStable marks the input columns whose values never change or vanish; see
-// sqlsplit.StableColumns.
-func (b *stageBuilder) warnIfRowsGoStale(
-	ctx context.Context, split *sqlsplit.SplitPlan, query string, columns []*workpb.Column, isStable []bool,
-) {
-	if !b.upsertsGroups() {
-		return
-	}
-	b.node.stableColumns = sqlsplit.StableColumns(ctx, b.sqlEngine, query, columns, isStable)
-	if b.node.stableColumns == nil && split.Traits.MayDropRecords {
-		b.addNote(note.StaleRows.New("stage", b.stageName))
-	}
-}
-
-// upsertsGroups reports whether a stream's groups replace their earlier rows in the output.
-func (b *stageBuilder) upsertsGroups() bool {
-	return b.emitsGroupUpdates() && b.sinkTraits.UpsertsByKey
 }
 
 // addPerWindowQuery adds a stream's query whose input is all the rows of a window.

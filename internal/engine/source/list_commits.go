@@ -82,6 +82,26 @@ func (o Options) ListBookmarkMarkers(ctx context.Context, folder string) (marker
 	return markers, err
 }
 
+// PossibleOutputFolders returns the folders that could be the output folder of the job that wrote a file. The first is
+// the file's own folder. If that is a partition folder such as day=2, its parent follows, and so on.
+func PossibleOutputFolders(path string) []string {
+	folders := []string{location.Dir(path)}
+	for isPartitionFolder(folders[len(folders)-1]) {
+		folders = append(folders, location.Dir(folders[len(folders)-1]))
+	}
+	return folders
+}
+
+// HasUnfinishedCommit reports whether a job is committing its output to one of the folders.
+func (o Options) HasUnfinishedCommit(ctx context.Context, folders []string) bool {
+	commits := newCommitDetector(o.Roots)
+	for _, folder := range folders {
+		commits.modTimeByFolder[folder] = time.Time{}
+	}
+	_, err := commits.findRecentCommits(ctx)
+	return errors.Is(err, ErrUnfinishedCommit)
+}
+
 // ErrUnfinishedCommit means that a commit to an input folder is unfinished. The folder may hold only part of a job's
 // result, or both old and new files.
 var ErrUnfinishedCommit = errors.New("a commit is unfinished")

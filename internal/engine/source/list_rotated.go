@@ -51,15 +51,19 @@ func sortRotatedLogsFirst[File any](files []File, pathOf func(File) string) []Fi
 // year, have at least six digits, or have several parts.
 var rotationDateRegexp = regexp.MustCompile(`^(20[0-9]{2}|[0-9]{6}|[0-9]+[_-])`)
 
-// rotationSortKey returns a key that sorts the rotated logs of one file from oldest to newest. Counters descend, and
-// dates ascend.
-func rotationSortKey(path string) (key []int64) {
+func rotationSortKey(path string) []int64 {
 	_, suffix := splitRotationSuffix(path)
-	for part := range strings.FieldsFuncSeq(suffix, func(r rune) bool { return r == '-' || r == '_' }) {
+	return RotationSortKey(suffix)
+}
+
+// RotationSortKey returns a key that sorts the rotated logs of one file from oldest to newest, given the number or date
+// in their names. Counters descend, and dates ascend. The key is nil for an empty suffix.
+func RotationSortKey(suffix string) (key []int64) {
+	for part := range strings.FieldsFuncSeq(suffix, func(r rune) bool { return r < '0' || r > '9' }) {
 		n, _ := strconv.ParseInt(part, 10, 64) // numbers that overflow compare as equal, and so stay sorted by name
 		key = append(key, n)
 	}
-	if !rotationDateRegexp.MatchString(suffix) {
+	if key != nil && !rotationDateRegexp.MatchString(suffix) {
 		key[0] = -key[0]
 	}
 	return key

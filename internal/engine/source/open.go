@@ -171,7 +171,11 @@ func openDecompressor(ctx context.Context, f *workpb.Fragment, o Options) (*deco
 	if err != nil {
 		return nil, err
 	}
+	return newDecompressor(file, f)
+}
 
+// newDecompressor is like openDecompressor for an open file, which the result closes.
+func newDecompressor(file File, f *workpb.Fragment) (_ *decompressor, err error) {
 	raw := newSectionReader(file, f.GetSizeBytes())
 	d := &decompressor{fragment: f, file: file, compressedData: raw, content: raw, releaseDecoder: func() {}}
 	switch f.GetCompression() {
@@ -200,17 +204,26 @@ func openDecompressor(ctx context.Context, f *workpb.Fragment, o Options) (*deco
 	return d, nil
 }
 
-// OpenIfCompressed returns a reader of a local file's decompressed content, if start, the file's first bytes, shows
-// that it is compressed. Otherwise it returns nil.
-func OpenIfCompressed(f *workpb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
+// DecompressIfCompressed returns a reader of an open file's decompressed content, if start, the file's first bytes, shows
+// that it is compressed. Otherwise it returns nil. Closing the reader leaves the file open.
+func DecompressIfCompressed(file File, f *workpb.Fragment, start []byte) (io.ReadCloser, error) {
 	c := detectCompression(start)
 	if c == pb.Compression_COMPRESSION_NONE {
 		return nil, nil
 	}
 	f = proto.CloneOf(f)
 	f.Compression = c
-	return openDecompressor(context.Background(), f, o)
+	d, err := newDecompressor(borrowedFile{file}, f)
+	if err != nil {
+		return nil, err
+	}
+	return d, nil
 }
+
+// borrowedFile is a file that somebody else closes.
+type borrowedFile struct{ File }
+
+func (borrowedFile) Close() error { return nil }
 
 var (
 	gzipReaderPool  = sync.Pool{New: func() any { return new(gzip.Reader) }}

@@ -110,6 +110,16 @@ func CheckFollowable(name string, start []byte) error {
 	return nil
 }
 
+// CheckNoNULInFirstLine refuses a followed file that looks like UTF-16 without a byte order mark, unless the source names
+// an encoding.
+func CheckNoNULInFirstLine(src *pb.Source, name string, start []byte) error {
+	if src.GetEncoding() != "" || !hasNULInFirstLine(start) {
+		return nil
+	}
+	return processor.Fatal("%s: has NUL bytes in its first record, as UTF-16 does, which can't be followed: "+
+		"convert it with iconv -f utf-16le -t utf-8, or keep the NUL bytes with --encoding utf-8", name)
+}
+
 // decodeFile converts a file's content to UTF-8. A wideMark overrides a source's encoding that contradicts it, so that
 // the files of one source may have different encodings. The mark of UTF-8 stays, because offsets count it.
 func decodeFile(content io.Reader, src *pb.Source, f *workpb.Fragment) (io.Reader, error) {

@@ -160,6 +160,7 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 
 	d.watermarks.ExtendIdleForOldData = follow.GetIdle() == nil
 	maps.Copy(d.Positions, plan.GetStart())
+	d.KnownFiles = sources.DecodeKnownFiles(plan.GetAwaitedFiles())
 	if plan.Since != nil {
 		d.MinWindowStart = watermark.UnixMicros(plan.GetSince())
 	}
@@ -206,6 +207,9 @@ func (d *driver) startReading(input sources.Source) {
 	known := d.KnownFiles
 	if d.replayTarget != nil {
 		known = d.replayTarget.KnownFiles
+		if d.isRebuildingState() { // the replay may leave out files that are gone; see maySkipFragment
+			known = known.WithoutUnreadBytesBefore(d.replayTarget.Positions)
+		}
 	}
 	d.inputBuffer.RestoreKnownFiles(known)
 	go func() {
@@ -404,8 +408,8 @@ func (l *leasedDriver) reportSourceLosses() (err error) {
 	if lost.MissedRecords > 0 {
 		l.attempt.AddToCounter("missed", lost.MissedRecords)
 	}
-	for _, message := range lost.Warnings {
-		l.lossReporter.recordInputWarning(message, time.Now())
+	for _, n := range lost.Notes {
+		l.lossReporter.recordSourceNote(n, time.Now())
 	}
 	for _, bad := range lost.OversizedRecords {
 		l.attempt.ReportRead(1, int64(len(bad.Record)))

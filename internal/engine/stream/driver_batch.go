@@ -95,8 +95,7 @@ func (l *leasedDriver) warnDroppedBatch(now time.Time) {
 		waiting += totalChunkBytes(b.chunks)
 	}
 	if waiting > 0 && l.usesExplicitBatches() && l.readsPipe {
-		l.lossReporter.recordInputWarning(fmt.Sprintf("the stream stops without results for %d bytes of standard input, which it can't read again: "+
-			"to finish all records, close standard input instead of stopping the stream", waiting), now)
+		l.lossReporter.recordSourceNote(note.StoppedBeforeBatch.New("bytes", fmt.Sprint(waiting)), now)
 	}
 }
 

@@ -141,7 +141,7 @@ func (b *batchingFixture) run(t *testing.T) {
 			if note.ShortBatches.Is(n) {
 				b.short++
 			}
-			b.dropped = b.dropped || strings.Contains(n.GetText(), "without results for 4 bytes of standard input")
+			b.dropped = b.dropped || note.StoppedBeforeBatch.Is(n) && strings.Contains(n.GetText(), "without results for 4 bytes of standard input")
 		}
 		k, err := s.startDriver(t.Context(), a, nil)
 		if err != nil {

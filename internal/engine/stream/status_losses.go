@@ -75,12 +75,14 @@ func (t *lossThrottle) takeDueCount(now time.Time) (count int64) {
 type lossReporter struct {
 	lock sync.Mutex // needed because the steps of a chain run concurrently
 
-	deadLetters, lateRecords, nullTimeRecords    lossThrottle
-	unknownFields, inputWarnings, changedColumns lossThrottle
+	deadLetters, lateRecords, nullTimeRecords  lossThrottle
+	unknownFields, sourceNotes, changedColumns lossThrottle
 
 	suggestedTypes map[string]string // for each column, a type that would also hold its unknown fields
 	pendingNotes   []*pb.Note        // the notes that takeNotes has not returned yet
 	typeAdvice     string            // appended to the notes about unknown fields and mismatched types
+
+	latestSourceNote *pb.Note // the last note from the source that is not reported yet
 }
 
 // rawJSONAdvice returns the advice for avoiding guessed column types altogether. It is empty unless the stream passes
@@ -154,12 +156,15 @@ func (r *lossReporter) recordNullTimes(records int64, now time.Time) {
 	}
 }
 
-// recordInputWarning counts a warning from the source about lost input, such as a truncated file.
-func (r *lossReporter) recordInputWarning(message string, now time.Time) {
+// recordSourceNote passes on a note from the source, such as one about a truncated file. Of the notes that come too
+// often, only the latest is reported, once a minute.
+func (r *lossReporter) recordSourceNote(n *pb.Note, now time.Time) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	if r.inputWarnings.recordLoss(1, message, message, now) {
-		r.addTimedNote(note.StreamInput, now, "message", message)
+	if r.sourceNotes.recordLoss(1, n.GetText(), "", now) {
+		r.pendingNotes = append(r.pendingNotes, n)
+	} else {
+		r.latestSourceNote = n
 	}
 }
 
@@ -232,8 +237,8 @@ func (r *lossReporter) takeNotes(now time.Time) (notes []*pb.Note) {
 	if r.unknownFields.takeDueCount(now) > 0 {
 		r.summarizeUnknownFields(r.unknownFields.latestDetail, now)
 	}
-	if n := r.inputWarnings.takeDueCount(now); n > 0 {
-		r.addTimedNote(note.StreamInput, now, "message", note.FormatCount(n, "more message")+" about the input; the last: "+r.inputWarnings.latestDetail)
+	if r.sourceNotes.takeDueCount(now) > 0 {
+		r.pendingNotes = append(r.pendingNotes, r.latestSourceNote)
 	}
 
 	notes = r.pendingNotes

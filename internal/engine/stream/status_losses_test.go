@@ -32,7 +32,7 @@ func TestLossReporter_ReportsFirstThenSummarizesEachMinute(t *testing.T) {
 		}
 		if second == 30 {
 			s.recordDeadLetter(format.NewBadRecord("f", 7, nil, "another error"), now)
-			s.recordInputWarning("f was truncated", now)
+			s.recordSourceNote(note.FileTruncated.New("file", "f"), now)
 			s.recordUnknownField(note.UnknownField.New("field", "u.b", "column", "u", "type", `STRUCT(id BIGINT, "b" DOUBLE)`), now)
 		}
 		for _, n := range s.takeNotes(now) {
@@ -42,7 +42,7 @@ func TestLossReporter_ReportsFirstThenSummarizesEachMinute(t *testing.T) {
 	const both = `STRUCT(id BIGINT, "a" DATE, "b" DOUBLE)`
 	want := []string{
 		told(0, note.StreamDeadLetter), told(0, note.StreamLate, "2 records"), told(0, note.UnknownField, `STRUCT(id BIGINT, "a" DATE)`),
-		told(30, note.StreamDeadLetter), told(30, note.StreamInput), told(30, note.UnknownField, both),
+		told(30, note.StreamDeadLetter), told(30, note.FileTruncated), told(30, note.UnknownField, both),
 		told(60, note.StreamDeadLetterSum, "60 more records"), told(60, note.StreamLate, "120 more records"), told(60, note.UnknownFieldsSum, "u "+both),
 		told(120, note.StreamDeadLetterSum, "39 more records"), told(120, note.StreamLate, "78 more records"), told(120, note.UnknownFieldsSum, "u "+both),
 		told(250, note.StreamDeadLetter), told(250, note.StreamLate, "2 records"), told(250, note.UnknownFieldsSum, "u "+both),

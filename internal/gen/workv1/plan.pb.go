@@ -4433,6 +4433,9 @@ type StreamStep struct {
 	Changes bool `protobuf:"varint,8,opt,name=changes,proto3" json:"changes,omitempty"`
 	// The starting position of each fragment that isn't read from its beginning.
 	Start map[string]int64 `protobuf:"bytes,9,rep,name=start,proto3" json:"start,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// The files that the stream saw while it waited for values, as the JSON of `sources.KnownFiles`. The
+	// driver uses it to find those that were rotated meanwhile. Empty if the stream didn't wait.
+	AwaitedFiles []byte `protobuf:"bytes,13,opt,name=awaited_files,json=awaitedFiles,proto3" json:"awaited_files,omitempty"`
 	// If set, skip windows before this time, in microseconds since 1970.
 	Since *int64 `protobuf:"varint,10,opt,name=since,proto3,oneof" json:"since,omitempty"`
 	// If set, the driver drops repeated rows.
@@ -4536,6 +4539,13 @@ func (x *StreamStep) GetChanges() bool {
 func (x *StreamStep) GetStart() map[string]int64 {
 	if x != nil {
 		return x.Start
+	}
+	return nil
+}
+
+func (x *StreamStep) GetAwaitedFiles() []byte {
+	if x != nil {
+		return x.AwaitedFiles
 	}
 	return nil
 }
@@ -7122,7 +7132,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05round\x18\x05 \x01(\rR\x05round\x12\x1d\n" +
 	"\n" +
 	"max_rounds\x18\x06 \x01(\rR\tmaxRounds\x12\x14\n" +
-	"\x05until\x18\a \x01(\bR\x05until\"\xcb\x05\n" +
+	"\x05until\x18\a \x01(\bR\x05until\"\xf0\x05\n" +
 	"\n" +
 	"StreamStep\x12*\n" +
 	"\x04rows\x18\x01 \x03(\v2\x16.millrace.work.v1.StepR\x04rows\x120\n" +
@@ -7133,7 +7143,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04keys\x18\x06 \x01(\rR\x04keys\x120\n" +
 	"\x06window\x18\a \x01(\v2\x18.millrace.work.v1.WindowR\x06window\x12\x18\n" +
 	"\achanges\x18\b \x01(\bR\achanges\x12=\n" +
-	"\x05start\x18\t \x03(\v2'.millrace.work.v1.StreamStep.StartEntryR\x05start\x12\x19\n" +
+	"\x05start\x18\t \x03(\v2'.millrace.work.v1.StreamStep.StartEntryR\x05start\x12#\n" +
+	"\rawaited_files\x18\r \x01(\fR\fawaitedFiles\x12\x19\n" +
 	"\x05since\x18\n" +
 	" \x01(\x03H\x00R\x05since\x88\x01\x01\x126\n" +
 	"\bdistinct\x18\f \x01(\v2\x1a.millrace.work.v1.DistinctR\bdistinct\x122\n" +

@@ -166,7 +166,7 @@ func (f *Flags) addStreamFlags() {
 	// The flag --until sets no field here. The method resolveStreamMode applies it later.
 	addFlag(f, "until", "", "now", "read to the current end of the input, as an ordinary job instead of a stream", parseUntil).apply = func(*pb.JobSpec, any) {}
 	f.addFieldFlag("results", "follow.results", "when to emit groups (default final for time windows, otherwise changes)")
-	f.addFieldFlag("on-gap", "source.on_gap", "the action to take if unread messages were deleted (default fail)")
+	f.addFieldFlag("on-gap", "source.on_gap", "the action to take if unread messages or files were deleted (default fail)")
 	f.addFieldFlag("keep-late", "follow.keep_late", "send late records to the dead letters instead of dropping them")
 }
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"maps"
 	"slices"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
@@ -69,23 +68,13 @@ func (s *incrementalSelector) handleRewrittenFolders(
 	return next, nil
 }
 
-// possibleOutputFolders returns the folders that could be the output folder of the job that wrote a file. The first is
-// the file's own folder. If that is a partition folder such as day=2, its parent follows, and so on.
-func possibleOutputFolders(path string) []string {
-	folders := []string{location.Dir(path)}
-	for strings.Contains(location.Base(folders[len(folders)-1]), "=") {
-		folders = append(folders, location.Dir(folders[len(folders)-1]))
-	}
-	return folders
-}
-
 // newPartFilesByFolder returns the part files whose names are new, grouped by output folder. A file is listed under
-// each folder that possibleOutputFolders returns for it.
+// each folder that source.PossibleOutputFolders returns for it.
 func (s *incrementalSelector) newPartFilesByFolder() map[string][]*candidateFile {
 	parts := map[string][]*candidateFile{}
 	isNewPartFile := func(c *candidateFile) bool { return c.KnownFile.GetPath() != c.Path && source.IsPartFile(c.Path) }
 	for _, c := range s.candidatesWhere(isNewPartFile) {
-		for _, folder := range possibleOutputFolders(c.Path) {
+		for _, folder := range source.PossibleOutputFolders(c.Path) {
 			parts[folder] = append(parts[folder], c)
 		}
 	}
@@ -130,7 +119,8 @@ func (s *incrementalSelector) findVanishedPartFiles(missing []*bookmarkpb.KnownF
 	lost := map[string]string{}
 	isMarked := func(folder string) bool { return len(editions[folder]) > 0 }
 	for _, k := range missing {
-		if path := k.GetPath(); source.IsPartFile(path) && !k.GetGone() && !slices.ContainsFunc(possibleOutputFolders(path), isMarked) {
+		path := k.GetPath()
+		if source.IsPartFile(path) && !k.GetGone() && !slices.ContainsFunc(source.PossibleOutputFolders(path), isMarked) {
 			lost[location.Dir(path)] = path
 		}
 	}

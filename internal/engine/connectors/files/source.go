@@ -159,6 +159,7 @@ func (in *fileSource) Follow(how connector.FollowOptions) (sources.Source, error
 	}
 	return &sources.FileSource{
 		Spec: in.spec, DataRoots: in.env.Roots, IsFinite: how.StopsAtCurrentEnd, AllowChangedInputs: how.AllowsChangedInputs,
+		AddsReplacedParts: how.AddsReplacedParts,
 	}, nil
 }
 

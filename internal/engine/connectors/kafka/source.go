@@ -208,7 +208,10 @@ func (in *topicSource) Follow(options connector.FollowOptions) (sources.Source, 
 	if len(s.GetFiles()) == 0 {
 		return topics, nil
 	}
-	past := &sources.FileSource{Spec: s, DataRoots: in.env.Roots, IsFinite: true, AllowChangedInputs: options.AllowsChangedInputs}
+	past := &sources.FileSource{
+		Spec: s, DataRoots: in.env.Roots, IsFinite: true,
+		AllowChangedInputs: options.AllowsChangedInputs, AddsReplacedParts: options.AddsReplacedParts,
+	}
 	return &sources.Backfill{Historical: past, Live: topics}, nil
 }
 

@@ -3,13 +3,13 @@ package kafka
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"maps"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 
 	"github.com/millrace/millrace/internal/base/sleep"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
@@ -65,9 +65,7 @@ func (g *groupOffsetCommitter) commitProcessedOffsets(ctx context.Context) {
 		g.committedOffsets = positions
 		g.committedAt = time.Now()
 	} else if !g.hasLastCommitFailed {
-		g.buffer.AddWarning(fmt.Sprintf("cannot commit offsets to the consumer group %s: %v "+
-			"(check that the user has Read permission on the group, and that it has no consumers)",
-			g.consumerGroup, err))
+		g.buffer.AddNote(note.GroupNotCommitted.New("group", g.consumerGroup, "error", err.Error()))
 	}
 	g.hasLastCommitFailed = err != nil
 }

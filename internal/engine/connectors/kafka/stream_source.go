@@ -17,6 +17,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sleep"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/format/schema"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -196,8 +197,8 @@ func (s *StreamSource) Run(ctx context.Context, text sources.TextFormat, startOf
 	}
 	defer c.decoder.Close()
 	if c.decoder != nil && !s.StopsAtCurrentEnd {
-		c.decoder.OnUnavailable = func(o *RegistryUnavailableError) { buffer.AddWarning(o.Error() + "; the stream waits for it") }
-		c.decoder.OnOutdatedSchema = func(n *pb.Note) { buffer.AddWarning(n.GetText()) }
+		c.decoder.OnUnavailable = func(o *RegistryUnavailableError) { buffer.AddNote(note.WaitingForRegistry.New("error", o.Error())) }
+		c.decoder.OnOutdatedSchema = buffer.AddNote
 	}
 
 	if s.Spec.GetGroup() == "" {
@@ -376,7 +377,7 @@ func (c *partitionConsumer) initPartition(p *workpb.Partition) error {
 		if !c.SkipsDeletedMessages {
 			return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, gap.FailureNote())
 		}
-		c.buffer.AddWarning(gap.SkippedNote().GetText())
+		c.buffer.AddNote(gap.SkippedNote())
 	}
 
 	key := PartitionKey(p)

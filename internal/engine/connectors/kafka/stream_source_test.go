@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/http"
+	"net/http/httptest"
 	"slices"
 	"strings"
 	"sync"
@@ -18,6 +20,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -166,6 +169,33 @@ func TestStreamSource_CommitsProcessedOffsetsToGroup(t *testing.T) {
 		k.buffer.SetProcessed(sources.Positions{PartitionKey(list[0]): 3})
 		stop()
 		wantOffset(3)
+	})
+}
+
+func TestStreamSource_ReportsOutagesOfGroupAndRegistry(t *testing.T) {
+	registry := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Connection", "close") // an idle connection would stop the fake clock
+		w.WriteHeader(http.StatusServiceUnavailable)
+	}))
+	defer registry.Close()
+
+	withTopic(t, func(k *topicFixture) {
+		k.produce(helloAvroMessage)
+		member, err := Connect(k.Context(), nil, k.source.Spec, kgo.ConsumerGroup("g"), kgo.ConsumeTopics("t"))
+		must.OK(k, err)
+		defer member.Close()
+		member.PollFetches(k.Context())
+
+		k.source.StopsAtCurrentEnd = false
+		k.source.Spec.Group = "g"
+		k.source.Spec.Registry = registry.URL
+		defer k.startSource()()
+		k.buffer.SetProcessed(nil)
+		time.Sleep(3 * groupCommitInterval)
+		notes := k.buffer.TakeLosses().Notes
+		if note.GroupNotCommitted.FindIn(notes) == nil || note.WaitingForRegistry.FindIn(notes) == nil {
+			k.Errorf("got the notes %v", notes)
+		}
 	})
 }
 

@@ -53,16 +53,7 @@ func (p *Plan) UsesTimeZone() (uses bool) {
 func (p *Plan) DependenceOnCurrentTime(
 	table int, inputUsesClock []bool, isClock func(function string, arguments int) bool,
 ) (condition bool, columns []bool) {
-	isClockInput := func(i int) bool { return i < len(inputUsesClock) && inputUsesClock[i] }
-	// reachesClock reports whether a trace encounters a clock function, or an input column that came from one.
-	reachesClock := func(trace func(*ColumnUses)) (found bool) {
-		u := p.newColumnUses(func(e jsonObject, _ []columnID) {
-			found = found || isClock(stringField(e, "name"), len(objectsField(e, "children")))
-		})
-		trace(u)
-		return found || slices.ContainsFunc(u.UsedColumnIndexes(table), isClockInput)
-	}
-
+	reachesClock := p.newClockTracer(table, inputUsesClock, isClock)
 	for _, id := range p.root.outputColumns {
 		columns = append(columns, reachesClock(func(u *ColumnUses) { u.traceColumn(id, fieldUse{kind: UseCopied}) }))
 	}
@@ -71,6 +62,34 @@ func (p *Plan) DependenceOnCurrentTime(
 		hasCondition := o.name == "FILTER" || stringField(o.planJSON, "join_type") != ""
 		return hasCondition && reachesClock(func(u *ColumnUses) { u.traceOperatorExpressions(o) })
 	}), columns
+}
+
+// DecidesByCurrentTime reports whether a comparison or a grouping key depends on the current time. This includes the
+// conditions of CASE and of an aggregate's FILTER. The arguments are those of DependenceOnCurrentTime.
+func (p *Plan) DecidesByCurrentTime(table int, inputUsesClock []bool, isClock func(function string, arguments int) bool) (decides bool) {
+	reachesClock := p.newClockTracer(table, inputUsesClock, isClock)
+	p.newColumnUses(func(e jsonObject, in []columnID) {
+		if class := stringField(e, "expression_class"); class == "BOUND_COMPARISON" || class == "BOUND_BETWEEN" {
+			decides = decides || reachesClock(func(u *ColumnUses) { u.traceExpression(e, in, fieldUse{}) })
+		}
+	}).traceResult()
+
+	return decides || p.root.anyInSubtree(func(o *operator) bool {
+		return reachesClock(func(u *ColumnUses) { u.traceAsComputed(slices.Concat(o.groupingSets...)) })
+	})
+}
+
+// newClockTracer returns a function that reports whether a trace encounters a clock function, or an input column that
+// came from one.
+func (p *Plan) newClockTracer(table int, inputUsesClock []bool, isClock func(string, int) bool) func(trace func(*ColumnUses)) bool {
+	isClockInput := func(i int) bool { return i < len(inputUsesClock) && inputUsesClock[i] }
+	return func(trace func(*ColumnUses)) (found bool) {
+		u := p.newColumnUses(func(e jsonObject, _ []columnID) {
+			found = found || isClock(stringField(e, "name"), len(objectsField(e, "children")))
+		})
+		trace(u)
+		return found || slices.ContainsFunc(u.UsedColumnIndexes(table), isClockInput)
+	}
 }
 
 // StableResultColumns reports which columns of the result are stable. A set of columns is stable if its rows never

@@ -1,6 +1,7 @@
 package sqlsplit
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -43,6 +44,8 @@ func isClockCall(n node) bool {
 type ClockUse struct {
 	// InCondition means that a WHERE or join condition depends on the time.
 	InCondition bool
+	// InDecision means that any comparison, or a key of a GROUP BY, a DISTINCT or a window function, depends on the time.
+	InDecision bool
 	// InResultColumns marks the result columns that are computed from the time.
 	InResultColumns []bool
 }
@@ -53,7 +56,7 @@ func (p *SplitPlan) TraceClockUse(ctx context.Context, q Querier, inputUsesClock
 	if !p.ReadsClock && !slices.Contains(inputUsesClock, true) {
 		return use, nil
 	}
-	root, err := parseQuery(ctx, q, p.WholeQuery)
+	root, err := parseQuery(ctx, q, cmp.Or(p.finiteSQL, p.WholeQuery))
 	if err != nil {
 		return use, err
 	}
@@ -61,6 +64,7 @@ func (p *SplitPlan) TraceClockUse(ctx context.Context, q Querier, inputUsesClock
 	readsClock := mayReadClock
 	if plan, err := (&splitter{querier: q, columns: p.BatchColumns}).boundPlan(ctx, root); err == nil {
 		use.InCondition, use.InResultColumns = plan.DependenceOnCurrentTime(inputTableIndex(root), inputUsesClock, duckdb.IsClockFunction)
+		use.InDecision = plan.DecidesByCurrentTime(inputTableIndex(root), inputUsesClock, duckdb.IsClockFunction)
 		readsClock = isClockCall // the plan has shown whether a name such as localtime is a column
 	}
 

@@ -1,6 +1,7 @@
 package sqlsplit
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -106,4 +107,19 @@ func (p *IncrementalPlan) StableColumns(ctx context.Context, q Querier) []bool {
 		keys[i] = IsStateKey(column)
 	}
 	return StableColumns(ctx, q, p.MergeQuery, p.PartialColumns, keys)
+}
+
+// TraceTrends reports how the result columns of a stream's query change when records are added, and whether its rows
+// remain; see logicalplan.Plan.ResultTrends. If the plan is not understood, it assumes the worst.
+func (p *SplitPlan) TraceTrends(ctx context.Context, q Querier, inputs []logicalplan.Trend) (_ []logicalplan.Trend, keepsRows bool) {
+	sp := &splitter{querier: q, columns: p.BatchColumns}
+	root := sp.parseIfReadsInputOnce(ctx, cmp.Or(p.finiteSQL, p.WholeQuery))
+	if root == nil {
+		return nil, false
+	}
+	plan, err := sp.boundPlan(ctx, root)
+	if err != nil {
+		return nil, false
+	}
+	return plan.ResultTrends(inputTableIndex(root), inputs, duckdb.IsClockFunction)
 }

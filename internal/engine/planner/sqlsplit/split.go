@@ -130,6 +130,9 @@ type SplitPlan struct {
 	// rewritableSQL is the SQL that Distribute rewrites: WholeQuery without the casts that rename its columns. It is
 	// empty if the query can't be rewritten.
 	rewritableSQL string
+	// finiteSQL is what WholeQuery would be in a finite job. It is set only for a stream with hopping windows or sessions,
+	// which has no WholeQuery.
+	finiteSQL string
 	// deferredSplitter is the splitter that WithPartials uses to write the queries that Input.DeferPartials skipped. It
 	// has no Querier. It is nil if nothing was skipped.
 	deferredSplitter *splitter

@@ -28,6 +28,7 @@ func truncateToSecondExpr(micros string) string {
 
 // splitHopOrSessionStream plans a query that reads a stream and groups by hopping windows or sessions.
 func (sp *splitter) splitHopOrSessionStream(ctx context.Context, root node, result []*workpb.Column) (*SplitPlan, error) {
+	finite := cloneNode(root)
 	point, err := sp.findSplitPoint(ctx, root, nil)
 	if err != nil || !anyNode(point.selectNode, isHopOrSessionCall) {
 		return nil, queryErrorf("in a stream, only the first GROUP BY can have %s or %s: before it, only filter, project and join with tables", hoppingWindowFunc, sessionWindowFunc)
@@ -73,6 +74,13 @@ func (sp *splitter) splitHopOrSessionStream(ctx context.Context, root node, resu
 	w.KeyedQueryInfo = keyed
 	if grouping.functionName == sessionWindowFunc {
 		w.KeyResultColumns = nil
+	}
+	if err := sp.expandHopsAndSessions(ctx, finite); err != nil {
+		return nil, err
+	}
+	out.finiteSQL, err = printQuery(ctx, sp.querier, renameInputToBatch(finite))
+	if err != nil {
+		return nil, err
 	}
 	out.ResultColumns = result
 	out.StreamGrouping = &StreamGrouping{KeyColumnCount: len(keys), Window: w}

@@ -58,6 +58,17 @@ func MatchesFingerprint(file io.ReaderAt, f *bookmarkpb.Fingerprint) (bool, erro
 	return err == nil && now.Ends == f.GetEnds() && now.Middle == f.GetMiddle(), err
 }
 
+// HeadBytes is how much of a file's start StartHashes needs.
+const HeadBytes = headTailBytes
+
+// StartHashes returns the values that Fingerprint.Start can have for the prefixes of a file with the given start.
+func StartHashes(head []byte) (hashes []uint64) {
+	for size := 1; size <= min(len(head), HeadBytes); size *= 2 {
+		hashes = append(hashes, xxhash.Sum64(head[:size]))
+	}
+	return hashes
+}
+
 // floorPowerOfTwo rounds n down to a power of two. This leaves only a few possible lengths for Fingerprint.start,
 // so that a lookup can try them all.
 func floorPowerOfTwo(n int) int { return 1 << bits.Len(uint(n)) >> 1 }

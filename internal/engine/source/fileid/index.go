@@ -4,8 +4,6 @@ import (
 	"io"
 	"slices"
 
-	"github.com/cespare/xxhash/v2"
-
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
@@ -88,8 +86,8 @@ func newFingerprintIndex(known []*bookmarkpb.KnownFile) fingerprintIndex {
 // Identical files are grouped.
 func (x fingerprintIndex) findPrefixMatches(file prefixHasher, longerThan int64) (found []*identicalFiles, err error) {
 	// Fingerprint.Start covers a power of two that depends on the known file's length, so try each of them.
-	for size := 1; size <= len(file.head); size *= 2 {
-		for _, n := range x.lengthsByHeadHash[xxhash.Sum64(file.head[:size])] {
+	for _, start := range StartHashes(file.head) {
+		for _, n := range x.lengthsByHeadHash[start] {
 			if n <= longerThan {
 				continue
 			}

@@ -59,9 +59,11 @@ func (t *tailer) recordFileGrowth() {
 // recordSize takes the file's current size, and reports to the buffer how much the file has grown and how much is
 // unread.
 func (f *tailedFile) recordSize(size int64) {
-	if f.isCompressed() { // its positions count decompressed bytes, whose total is unknown
+	if f.isCompressed() { // its positions count decompressed bytes, whose total is unknown until the end is reached
+		f.recordSeenBytes(f.readOffset + 1)
 		return
 	}
+	f.recordSeenBytes(size)
 	if size > f.maxSeenSize {
 		f.buffer.RecordArrival(size - f.maxSeenSize)
 		f.maxSeenSize = size

@@ -19,6 +19,7 @@ import (
 	"sync"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -369,19 +370,19 @@ type InputLosses struct {
 	MissedRecords int64
 	// OversizedRecords holds the beginning of each record that was too long.
 	OversizedRecords []*processor.BadRecord
-	// Warnings are sentences for the job's log.
-	Warnings []string
+	// Notes are for the job's log.
+	Notes []*pb.Note
 }
 
-// maxInputWarnings is the maximum number of warnings kept in InputLosses.Warnings.
-const maxInputWarnings = 100
+// maxInputNotes is the maximum number of notes kept in InputLosses.Notes.
+const maxInputNotes = 100
 
-// AddWarning adds a sentence for the user to the result of TakeLosses.
-func (b *Buffer) AddWarning(sentence string) {
+// AddNote adds a note for the user to the result of TakeLosses.
+func (b *Buffer) AddNote(n *pb.Note) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if len(b.losses.Warnings) < maxInputWarnings {
-		b.losses.Warnings = append(b.losses.Warnings, sentence)
+	if len(b.losses.Notes) < maxInputNotes {
+		b.losses.Notes = append(b.losses.Notes, n)
 	}
 }
 

@@ -17,12 +17,27 @@ import (
 // errNotPlainText means that a file can't be followed because it is not plain text.
 var errNotPlainText = errors.New("it is compressed or binary")
 
-// fileReader reads a file, and decompresses it if the input is finite.
+// fileReader reads a file, and decompresses it if the input is finite or the file is a rotated log.
 type fileReader struct {
 	*os.File
 	openDecompressor   func() (io.ReadCloser, error) // nil if the file is not compressed
 	decompressor       io.ReadCloser
 	decompressedOffset int64 // the current offset in the decompressed data
+}
+
+func (r *fileReader) isCompressed() bool { return r.openDecompressor != nil }
+
+// content returns a reader of the file's content, which is decompressed if necessary.
+func (r *fileReader) content() io.ReaderAt { return contentReader{r} }
+
+type contentReader struct{ file *fileReader }
+
+func (r contentReader) ReadAt(to []byte, from int64) (int, error) {
+	text, err := r.file.readRange(from, int64(len(to)))
+	if err == nil && len(text) < len(to) {
+		err = io.EOF
+	}
+	return copy(to, text), err
 }
 
 // readableBytes returns the number of bytes that can be read from a listed file. For a compressed file the number is
@@ -97,6 +112,11 @@ func (r *fileReader) Close() error {
 // openFile opens a file and returns it with its key (see readFileKey). The reader is nil if the file is gone or has no
 // complete line yet.
 func (s *FileSource) openFile(listed *workpb.Fragment) (opened *fileReader, key string, err error) {
+	return s.openAnyFile(listed, s.IsFinite)
+}
+
+// openAnyFile is like openFile. If isComplete is true, the file may be compressed, and needs no complete line.
+func (s *FileSource) openAnyFile(listed *workpb.Fragment, isComplete bool) (opened *fileReader, key string, err error) {
 	file, err := s.DataRoots.Open(listed.GetPath())
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, "", nil
@@ -105,16 +125,21 @@ func (s *FileSource) openFile(listed *workpb.Fragment) (opened *fileReader, key 
 		return nil, "", err
 	}
 
-	// A file that is not text can be read only if it is compressed and the input is finite.
-	key, start, err := readFileKey(file, s.IsFinite)
+	// A file that is not text can be read only if it is compressed and complete.
+	key, start, err := readFileKey(file, isComplete)
 	opened = &fileReader{File: file}
+	if err == nil {
+		err = source.CheckFollowable(listed.GetName(), start)
+	}
 	switch {
-	case err != nil || source.MayBeText(start): // no decompressor is needed
-	case !s.IsFinite:
+	case err != nil:
+	case source.MayBeText(start):
+		err = source.CheckNoNULInFirstLine(s.Spec, listed.GetName(), start)
+	case !isComplete:
 		err = errNotPlainText
 	default:
 		opened.openDecompressor = func() (io.ReadCloser, error) {
-			return source.OpenIfCompressed(listed, start, source.Options{Roots: s.DataRoots})
+			return source.DecompressIfCompressed(file, listed, start)
 		}
 		opened.decompressor, err = opened.openDecompressor()
 		if err == nil && opened.decompressor == nil {

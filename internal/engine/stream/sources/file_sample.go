@@ -4,8 +4,8 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
-	"maps"
 	"slices"
 
 	"github.com/millrace/millrace/internal/base/sleep"
@@ -22,37 +22,60 @@ type fileSample struct {
 
 // Sample returns the start of the first file that has a record. If the check rejects that, it joins the starts of the
 // files. Unless the input is finite, it waits until the check accepts a sample.
-//
-// Run may be called on another worker, so it can't take over open files. The records of a file that leaves the input
-// during the wait are therefore lost, which Sample reports to OnSampledFileLost.
 func (s *FileSource) Sample(ctx context.Context, check SampleCheck) ([]byte, string, error) {
-	var previous map[string]fileSample
 	for {
-		sampledByKey := map[string]fileSample{}
-		sample, err := s.trySample(ctx, check, sampledByKey)
-		if err != nil {
+		sample, err := s.trySample(ctx, check)
+		switch {
+		case err != nil:
 			return nil, "", err
-		}
-		if err := s.reportLostFiles(ctx, previous); err != nil {
-			return nil, "", err
-		}
-		if sample != nil {
+		case sample != nil:
 			return sample.text, sample.name, nil
-		}
-		if s.IsFinite {
+		case s.IsFinite:
 			return nil, "", processor.Fatal("no file has a record yet")
 		}
 
-		previous = sampledByKey
+		if err := s.watchFiles(ctx); err != nil {
+			return nil, "", err
+		}
 		if err := sleep.For(ctx, listInterval/4); err != nil {
 			return nil, "", err
 		}
 	}
 }
 
-// trySample reads the files once, and returns nil if the stream must wait for more records. It adds the files that
-// have data for the stream to sampledByKey.
-func (s *FileSource) trySample(ctx context.Context, check SampleCheck, sampledByKey map[string]fileSample) (*fileSample, error) {
+// watchFiles follows the rotations of the files while Sample waits, without reading records.
+func (s *FileSource) watchFiles(ctx context.Context) error {
+	if s.waiting == nil {
+		s.waiting = s.newTailer(TextFormat{}, s.skippedByKey, NewBuffer())
+		s.waiting.isFormatUnknown = true
+	}
+	t := s.waiting
+	if err := t.scanFilesWithRetry(ctx); err != nil {
+		return err
+	}
+	t.hasListedOnce = true
+
+	// Drop the fragments that have ended, as reading would.
+	for _, f := range t.trackedFiles {
+		if f.isMissing && !f.isOutsideInput {
+			t.untrackFile(f)
+		}
+	}
+	t.trackedFiles = slices.DeleteFunc(t.trackedFiles, func(f *tailedFile) bool { return f.isUntracked })
+	return nil
+}
+
+// AwaitedFiles describes the files that Sample has seen while it waited. Run may be called on another worker, which
+// needs them to find the records that were rotated out of the input; see DecodeKnownFiles.
+func (s *FileSource) AwaitedFiles() ([]byte, error) {
+	if s.waiting == nil || len(s.waiting.trackedFiles) == 0 {
+		return nil, nil
+	}
+	return json.Marshal(s.waiting.buffer.KnownFilesFor(s.skippedByKey))
+}
+
+// trySample reads the files once, and returns nil if the stream must wait for more records.
+func (s *FileSource) trySample(ctx context.Context, check SampleCheck) (*fileSample, error) {
 	list, err := s.listFiles(ctx)
 	if err != nil {
 		return nil, err
@@ -72,7 +95,7 @@ func (s *FileSource) trySample(ctx context.Context, check SampleCheck, sampledBy
 	joinedByHeader := map[string]*fileSample{}
 	sampledBytes := 0
 	for i, fragment := range list {
-		text, key, err := s.readSample(fragment)
+		text, err := s.readSample(fragment)
 		switch {
 		case errors.Is(err, errNotPlainText) && i == len(list)-1 && len(joined) == 0:
 			return nil, processor.Fatal("%s can't be followed: %v. To process the existing data, remove `follow` (--follow)",
@@ -81,9 +104,6 @@ func (s *FileSource) trySample(ctx context.Context, check SampleCheck, sampledBy
 			return nil, err
 		case len(text) == 0:
 			continue
-		}
-		if int64(len(text)) > s.skippedByKey[key] {
-			sampledByKey[key] = fileSample{text, fragment.GetName()}
 		}
 
 		header := headerKey(text)
@@ -141,31 +161,6 @@ func joinSamples(text, next []byte) []byte {
 	return append(text, next[bytes.LastIndexAny(next[:common], "\r\n")+1:]...)
 }
 
-// reportLostFiles reports the sampled files whose text is no longer in the input. It deletes the others from the map.
-func (s *FileSource) reportLostFiles(ctx context.Context, sampledByKey map[string]fileSample) error {
-	if len(sampledByKey) == 0 || s.OnSampledFileLost == nil {
-		return nil
-	}
-	list, err := s.listFiles(ctx)
-	if err != nil {
-		return err
-	}
-
-	for _, fragment := range list {
-		text, key, err := s.readSample(fragment)
-		if err != nil && !errors.Is(err, errNotPlainText) {
-			return err
-		}
-		if bytes.HasPrefix(text, sampledByKey[key].text) {
-			delete(sampledByKey, key)
-		}
-	}
-	for _, key := range slices.Sorted(maps.Keys(sampledByKey)) {
-		s.OnSampledFileLost(sampledByKey[key].name)
-	}
-	return nil
-}
-
 // pathForFormatDetection returns the path whose extension determines the format of a sampled file. A rotated log such
 // as app.log.1 has the format of its successor, if that is listed.
 func pathForFormatDetection(sampled *workpb.Fragment, list []*workpb.Fragment) string {
@@ -176,17 +171,17 @@ func pathForFormatDetection(sampled *workpb.Fragment, list []*workpb.Fragment) s
 	return sampled.GetPath()
 }
 
-// readSample returns the first lines of a file and its key, or nothing if the file has no complete line.
-func (s *FileSource) readSample(fragment *workpb.Fragment) (text []byte, key string, _ error) {
-	file, key, err := s.openFile(fragment)
+// readSample returns the first lines of a file, or nothing if the file has no complete line.
+func (s *FileSource) readSample(fragment *workpb.Fragment) ([]byte, error) {
+	file, _, err := s.openFile(fragment)
 	if err != nil || file == nil {
-		return nil, "", err
+		return nil, err
 	}
 	defer file.Close()
 
 	from, err := file.firstNonNULOffset()
 	if err != nil {
-		return nil, "", err
+		return nil, err
 	}
 
 	// Read more and more, until the text contains a whole line or exceeds the longest allowed record. The first read
@@ -196,9 +191,9 @@ func (s *FileSource) readSample(fragment *workpb.Fragment) (text []byte, key str
 		reachedEnd := int64(len(text)) < n
 		switch {
 		case err != nil || s.IsFinite && reachedEnd:
-			return text, key, err
+			return text, err
 		case reachedEnd || len(source.TrimPartialLine(text)) > 0 || n > source.MaxRecordBytes(s.Spec):
-			return cloneWholeLines(text), key, nil
+			return cloneWholeLines(text), nil
 		}
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -46,26 +45,43 @@ func TestSample_JoinsFilesWithEqualHeaders(t *testing.T) {
 	}
 }
 
-func TestSample_ReportsFilesLostWhileWaiting(t *testing.T) {
+func TestSample_FilesRotatedWhileWaitingAreRead(t *testing.T) {
+	forEachRotation(t, func(f *folderFixture, style string) {
+		f.stop()
+		f.write("app.log", 0, "k,v\n1,\n")
+		for i, text := range []string{"k,v\n2,\n", "k,v\n3,7\n"} {
+			time.AfterFunc(time.Duration(i+1)*listInterval+time.Millisecond, func() {
+				f.rotate(style)
+				f.write("app.log", 0, text)
+			})
+		}
+
+		waiting := &FileSource{Spec: f.source.Spec}
+		if _, _, err := waiting.Sample(f.Context(), func(text []byte, _ string) bool { return strings.Contains(string(text), "7") }); err != nil {
+			f.Fatal(err)
+		}
+		awaited, err := waiting.AwaitedFiles()
+		if err != nil {
+			f.Fatal(err)
+		}
+		followSpec(f.T, f.folder, waiting.Spec, nil, DecodeKnownFiles(awaited)).expectOnly("k,v 1, k,v 2, k,v 3,7")
+	})
+}
+
+func TestSample_FailsIfRecordsAreLostWhileWaiting(t *testing.T) {
 	for name, c := range map[string]struct {
-		change   func(*folderFixture)
-		skipsOld bool
-		want     string
+		text            string
+		skipsOld, fails bool
 	}{
-		"rotated away":     {change: func(f *folderFixture) { f.rename("app.csv", "old") }, want: "app.csv"},
-		"overwritten":      {change: func(f *folderFixture) { f.write("app.csv", os.O_TRUNC, "k,v\nb,\nc,\n") }, want: "app.csv"},
-		"rotated in glob":  {change: func(f *folderFixture) { f.rename("app.csv", "app.csv.1") }},
-		"grown":            {change: func(f *folderFixture) { f.write("app.csv", os.O_APPEND, "b,\n") }},
-		"skipped by since": {change: func(f *folderFixture) { f.rename("app.csv", "old") }, skipsOld: true},
+		"records":          {text: "k,v\na,\n", fails: true},
+		"JSON":             {text: "{\"v\":null}\n", fails: true},
+		"only a header":    {text: "k,v\n"},
+		"skipped by since": {text: "k,v\na,\n", skipsOld: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			f := &folderFixture{T: t, folder: t.TempDir()}
-			f.write("app.csv", 0, "k,v\na,\n")
-			got := ""
-			source := &FileSource{
-				Spec:              &pb.Source{Files: []string{filepath.Join(f.folder, "app*")}},
-				OnSampledFileLost: func(name string) { got += filepath.Base(name) },
-			}
+			f.write("app.csv", 0, c.text)
+			source := &FileSource{Spec: &pb.Source{Files: []string{f.folder}}}
 			if c.skipsOld {
 				if _, err := source.Since(t.Context(), time.Now()); err != nil {
 					t.Fatal(err)
@@ -74,10 +90,10 @@ func TestSample_ReportsFilesLostWhileWaiting(t *testing.T) {
 
 			ctx, cancel := context.WithTimeout(t.Context(), 2*listInterval)
 			defer cancel()
-			time.AfterFunc(listInterval/10, func() { c.change(f) })
+			time.AfterFunc(listInterval/10, func() { f.write("app.csv", os.O_TRUNC, "x,y\nb,\nc,\n") })
 			_, _, err := source.Sample(ctx, func([]byte, string) bool { return false })
-			if got != c.want {
-				t.Errorf("%s: reported %q as lost, want %q (%v)", name, got, c.want, err)
+			if fails := strings.Contains(err.Error(), "app.csv was truncated"); fails != c.fails {
+				t.Errorf("%s: got the error %v", name, err)
 			}
 		})
 	}

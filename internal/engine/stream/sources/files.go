@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io/fs"
-	"maps"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -52,10 +51,11 @@ type FileSource struct {
 	IsFinite bool
 	// AllowChangedInputs lets the stream continue even if an input contains none of the files that were read before.
 	AllowChangedInputs bool
-	// OnSampledFileLost receives the name of each file that is rotated away or overwritten while Sample waits; may be nil.
-	OnSampledFileLost func(name string)
+	// AddsReplacedParts lets the stream read part files that have replaced those of another job's output.
+	AddsReplacedParts bool
 
 	skippedByKey Positions // the result of Since
+	waiting      *tailer   // lists the files while Sample waits; nil if it hasn't waited
 }
 
 // listFiles returns the existing files. A pattern that matches no file yet is not an error.
@@ -133,8 +133,7 @@ func (s *FileSource) skipIfUnchangedSince(listed *workpb.Fragment, at time.Time,
 // Run follows the files. It lists them every listInterval, or only once if the input is finite. In between, it reads
 // them without a pause while any of them grows, and otherwise polls them every pollInterval.
 func (s *FileSource) Run(ctx context.Context, format TextFormat, from Positions, to *Buffer) error {
-	t := &tailer{source: s, format: format, startPositions: Positions{}, buffer: to, filesByKey: map[string]*tailedFile{}}
-	maps.Copy(t.startPositions, from)
+	t := s.newTailer(format, from, to)
 	runningTailers.Add(1)
 	defer runningTailers.Add(-1)
 	defer func() {
@@ -152,7 +151,7 @@ func (s *FileSource) Run(ctx context.Context, format TextFormat, from Positions,
 	var listedAt time.Time
 	for {
 		now := time.Now()
-		if now.Sub(listedAt) >= listInterval && (!s.IsFinite || !t.hasListedOnce) {
+		if now.Sub(listedAt) >= t.timeBetweenListings() && (!s.IsFinite || !t.hasListedOnce) {
 			if err := t.scanFilesWithRetry(ctx); err != nil {
 				return err
 			}
@@ -182,4 +181,12 @@ func (s *FileSource) Run(ctx context.Context, format TextFormat, from Positions,
 			return err
 		}
 	}
+}
+
+// timeBetweenListings is shorter than usual while a fragment waits for the search for its file.
+func (t *tailer) timeBetweenListings() time.Duration {
+	if t.hasPendingSearch() {
+		return listInterval / 10
+	}
+	return listInterval
 }

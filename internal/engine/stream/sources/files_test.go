@@ -31,15 +31,16 @@ type folderFixture struct {
 }
 
 func follow(t *testing.T, folder string, from Positions) *folderFixture {
-	return followKnown(t, folder, from, KnownFiles{})
+	spec := &pb.Source{Files: []string{filepath.Join(folder, "none yet"), filepath.Join(folder, "app*")}}
+	return followSpec(t, folder, spec, from, KnownFiles{})
 }
 
 // restart starts a new source that continues where the stopped source left off.
 func (f *folderFixture) restart() *folderFixture {
-	return followKnown(f.T, f.folder, f.at, f.buffer.KnownFilesFor(f.at))
+	return followSpec(f.T, f.folder, f.source.Spec, f.at, f.buffer.KnownFilesFor(f.at))
 }
 
-func followKnown(t *testing.T, folder string, from Positions, known KnownFiles) *folderFixture {
+func followSpec(t *testing.T, folder string, spec *pb.Source, from Positions, known KnownFiles) *folderFixture {
 	t.Helper()
 	allowed, err := dataroots.Open([]string{folder})
 	if err != nil {
@@ -52,7 +53,7 @@ func followKnown(t *testing.T, folder string, from Positions, known KnownFiles) 
 	}
 	f.buffer.RestoreKnownFiles(known)
 	done := make(chan struct{})
-	f.source = &FileSource{Spec: &pb.Source{Files: []string{filepath.Join(folder, "none yet"), filepath.Join(folder, "app*")}}, DataRoots: allowed}
+	f.source = &FileSource{Spec: spec, DataRoots: allowed}
 	text := TextFormat{Dialect: textreader.Dialect{MaxRecordBytes: 1 << 20}}
 	go func() {
 		defer close(done)
@@ -72,7 +73,8 @@ func (f *folderFixture) expectRecords(want ...string) {
 		select {
 		case <-f.buffer.InputAvailable():
 		case <-late:
-			f.Fatalf("%q came, and not %q", got, want)
+			_, _, _, err := f.buffer.PendingInput()
+			f.Fatalf("%q came, and not %q (%v)", got, want, err)
 		}
 		for _, p := range f.buffer.Take(1<<20, time.Now(), nil) {
 			got = append(got, strings.Fields(string(p.Text))...)

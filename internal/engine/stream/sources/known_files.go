@@ -1,18 +1,21 @@
 package sources
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
+	"math"
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -50,6 +53,36 @@ type KnownFile struct {
 	// CurrentFileKey is the key of the fragment's current file. It is set only if a file with a different key has
 	// replaced the original file.
 	CurrentFileKey string `json:"Key,omitempty"`
+	// FormerPath is the fragment's last path in the input, if Path has been cleared.
+	FormerPath string `json:"Was,omitempty"`
+	// SeenBytes is the largest size at which the file was seen with records. Bytes between the fragment's position and
+	// this size are known to be unread.
+	SeenBytes int64 `json:"Seen,omitempty"`
+	// SkippedBytes is the length of a start that repeats another fragment, and so isn't read.
+	SkippedBytes int64 `json:"Skip,omitempty"`
+	// ModifiedAt is the file's latest known modification time, and FoundAt is when the stream began to follow the
+	// fragment. Both are in Unix nanoseconds, and tell which rotated logs are newer than this one.
+	ModifiedAt int64 `json:"Time,omitempty"`
+	FoundAt    int64 `json:"Found,omitempty"`
+	// Edition is set for a part file whose folder had a bookmark marker; see part_files.go.
+	Edition string `json:",omitempty"`
+}
+
+// lastPath returns the path at which the fragment was last part of the input.
+func (f KnownFile) lastPath() string { return cmp.Or(f.Path, f.FormerPath) }
+
+// logPath returns the path that the fragment had before any rotation.
+func (f KnownFile) logPath() string { return pathBeforeRotation(f.lastPath()) }
+
+// movedBy returns the file with its paths translated by currentPath, which may be nil.
+func (f KnownFile) movedBy(currentPath func(string) string) KnownFile {
+	if currentPath != nil && f.Path != "" {
+		f.Path = currentPath(f.Path)
+	}
+	if currentPath != nil && f.FormerPath != "" {
+		f.FormerPath = currentPath(f.FormerPath)
+	}
+	return f
 }
 
 // fileKey returns the key of the file that most recently held the fragment with the given ID.
@@ -62,18 +95,40 @@ func (f KnownFile) fingerprint() *bookmarkpb.Fingerprint {
 	return &bookmarkpb.Fingerprint{Bytes: f.FingerprintBytes, Start: f.StartHash, Ends: f.EndsHash}
 }
 
+// DecodeKnownFiles decodes the result of FileSource.AwaitedFiles. Anything else yields no files.
+func DecodeKnownFiles(encoded []byte) (known KnownFiles) {
+	if json.Unmarshal(encoded, &known) != nil {
+		return KnownFiles{}
+	}
+	return known
+}
+
 // RestoreKnownFiles restores the files that are known from an earlier run. Call it before the source runs.
 func (b *Buffer) RestoreKnownFiles(known KnownFiles) {
 	b.knownFiles.Inputs = known.Inputs
 	maps.Copy(b.knownFiles.Files, known.Files)
 }
 
-// KnownFilesFor describes the files that have a nonzero position in the given map.
+// WithoutUnreadBytesBefore returns a copy in which no file counts as unread if it ends before its given position.
+func (known KnownFiles) WithoutUnreadBytesBefore(positions Positions) KnownFiles {
+	known.Files = maps.Clone(known.Files)
+	for id, file := range known.Files {
+		if file.SeenBytes <= positions[id] {
+			file.SeenBytes = 0
+			known.Files[id] = file
+		}
+	}
+	return known
+}
+
+// KnownFilesFor describes the files that have a nonzero position in the given map, and those that have yet to be read.
 func (b *Buffer) KnownFilesFor(among Positions) KnownFiles {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	known := KnownFiles{b.knownFiles.Inputs, maps.Clone(b.knownFiles.Files)}
-	maps.DeleteFunc(known.Files, func(id string, _ KnownFile) bool { return among[id] == 0 })
+	maps.DeleteFunc(known.Files, func(id string, file KnownFile) bool {
+		return among[id] == 0 && file.IsMissing && max(file.SeenBytes, file.SkippedBytes) == 0
+	})
 	return known
 }
 
@@ -88,6 +143,20 @@ func (b *Buffer) knownFile(id string) KnownFile {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	return b.knownFiles.Files[id]
+}
+
+func (b *Buffer) updateKnownFile(id string, update func(*KnownFile)) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	known := b.knownFiles.Files[id]
+	update(&known)
+	b.knownFiles.Files[id] = known
+}
+
+func (b *Buffer) deleteKnownFile(id string) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	delete(b.knownFiles.Files, id)
 }
 
 // updateKnownPaths records the files' current paths after a listing. It updates all paths atomically, so that the
@@ -109,16 +178,22 @@ func (b *Buffer) updateKnownPaths(inputs *source.InputFolderSet, files []*tailed
 	defer b.lock.Unlock()
 	b.knownFiles.Inputs = inputs.Folders
 
+	for _, f := range files {
+		if known, isKnown := b.knownFiles.Files[f.fragmentID]; isKnown && known.fileKey(f.fragmentID) != f.fileKey {
+			known.CurrentFileKey = f.fileKey
+			b.knownFiles.Files[f.fragmentID] = known
+		}
+	}
+
 	// Mark the known files that are not in the listing as missing.
 	for id, known := range b.knownFiles.Files {
 		if paths[id] != "" {
 			continue
 		}
+		known = known.movedBy(currentPath)
 		known.IsMissing = true
-		if currentPath != nil && known.Path != "" {
-			known.Path = currentPath(known.Path)
-		}
 		if isPathInUse[known.Path] {
+			known.FormerPath = known.Path
 			known.Path = ""
 		}
 		if isKeyInUse[known.fileKey(id)] { // the file was overwritten, so clear the fingerprint to prevent a later match
@@ -127,40 +202,47 @@ func (b *Buffer) updateKnownPaths(inputs *source.InputFolderSet, files []*tailed
 		b.knownFiles.Files[id] = known
 	}
 
-	// Record the current path and key of the others.
+	// Record the current paths of the others.
 	for _, f := range files {
 		if f.isMissing {
 			continue
 		}
 		known := b.knownFiles.Files[f.fragmentID]
 		known.Path = paths[f.fragmentID]
+		known.FormerPath = ""
 		known.IsMissing = false
-		if known.fileKey(f.fragmentID) != f.fileKey {
-			known.CurrentFileKey = f.fileKey
-		}
 		b.knownFiles.Files[f.fragmentID] = known
 	}
 }
 
-// nextFingerprintBytes returns how many bytes the file's next fingerprint should cover, or 0 if the stored fingerprint
-// is up to date.
-func (f *tailedFile) nextFingerprintBytes() int64 {
-	switch known := f.buffer.knownFile(f.fragmentID).FingerprintBytes; {
-	case f.isCompressed() && f.listing.GetSizeBytes() != known:
-		return f.listing.GetSizeBytes()
-	case !f.isCompressed() && f.position > known:
-		return f.position
+// updateFingerprint makes the file's stored fingerprint cover the complete records that were read so far. A compressed
+// file of the input is fingerprinted whole, whereas a rotated log keeps the fingerprint of its text.
+func (f *tailedFile) updateFingerprint(file *fileReader) error {
+	known := f.buffer.knownFile(f.fragmentID).FingerprintBytes
+	switch {
+	case !f.isCompressed():
+		return f.extendFingerprint(file, f.position)
+	case f.isOutsideInput && known == 0:
+		start, err := file.readRange(0, headBytes)
+		if err != nil {
+			return err
+		}
+		return f.storeFingerprint(bytes.NewReader(start), int64(len(start)))
+	case !f.isOutsideInput && known != f.listing.GetSizeBytes():
+		return f.storeFingerprint(file, f.listing.GetSizeBytes())
 	}
-	return 0
+	return nil
 }
 
-// updateFingerprint updates the file's stored fingerprint. The fingerprint covers the complete records that were read
-// so far, or the whole file if it is compressed.
-func (f *tailedFile) updateFingerprint(file io.ReaderAt) error {
-	n := f.nextFingerprintBytes()
-	if n == 0 {
+// extendFingerprint makes the stored fingerprint cover at least the first n bytes.
+func (f *tailedFile) extendFingerprint(file io.ReaderAt, n int64) error {
+	if n <= f.buffer.knownFile(f.fragmentID).FingerprintBytes {
 		return nil
 	}
+	return f.storeFingerprint(file, n)
+}
+
+func (f *tailedFile) storeFingerprint(file io.ReaderAt, n int64) error {
 	fingerprint, err := fileid.ComputeFingerprint(file, n, false)
 	if err == io.EOF { // the file was truncated; the next read handles that
 		return nil
@@ -169,28 +251,36 @@ func (f *tailedFile) updateFingerprint(file io.ReaderAt) error {
 		return err
 	}
 
-	f.buffer.lock.Lock()
-	defer f.buffer.lock.Unlock()
-	known := f.buffer.knownFiles.Files[f.fragmentID]
-	known.FingerprintBytes = fingerprint.GetBytes()
-	known.StartHash = fingerprint.GetStart()
-	known.EndsHash = fingerprint.GetEnds()
-	f.buffer.knownFiles.Files[f.fragmentID] = known
+	f.buffer.updateKnownFile(f.fragmentID, func(known *KnownFile) {
+		known.FingerprintBytes = fingerprint.GetBytes()
+		known.StartHash = fingerprint.GetStart()
+		known.EndsHash = fingerprint.GetEnds()
+	})
 	return nil
 }
 
 // newFile is a file that a listing has found, and that this process doesn't follow yet.
 type newFile struct {
 	listing *workpb.Fragment
+	path    string // the path under which the file is known; see source.InputFolderSet.BookmarkPath
 	fileKey string
 	size    int64
+
+	continuedID  string // the fragment that the file continues; empty if it begins a new one
+	skippedBytes int64  // see KnownFile.SkippedBytes
+	edition      string // see KnownFile.Edition
+	isFinal      bool   // see tailedFile.isFinal
+	// formerPath and displayName are set for a rotated log outside the input. They are those of the log itself.
+	formerPath, displayName string
 }
+
+func (f newFile) isCompressed() bool { return f.size == math.MaxInt64 }
 
 var errRenamedDuringListing = errors.New("the input files keep being renamed while they are listed")
 
 // openNewFile opens a listed file. It returns errRenamedDuringListing if the path no longer leads to that file.
-func (t *tailer) openNewFile(added newFile) (fileid.OpenedFile, error) {
-	file, key, err := t.source.openFile(added.listing)
+func (t *tailer) openNewFile(added newFile) (*fileReader, error) {
+	file, key, err := t.source.openAnyFile(added.listing, t.source.IsFinite || added.formerPath != "")
 	if key == added.fileKey {
 		return file, nil
 	}
@@ -203,81 +293,58 @@ func (t *tailer) openNewFile(added newFile) (fileid.OpenedFile, error) {
 	return nil, err
 }
 
-// trackNewFiles starts to follow newly listed files. If a file begins with the content of a known fragment, it
-// continues that fragment. Any other file becomes a new fragment. The returned function maps old paths to current paths
-// (see fileid.Comparison.CurrentPath), and may be nil.
+// trackNewFiles starts to follow newly listed files, and the rotated logs that have left the input. If a file begins
+// with the content of a known fragment, it continues that fragment. Any other file becomes a new fragment. The returned
+// function maps old paths to current paths (see fileid.Comparison.CurrentPath), and may be nil.
 func (t *tailer) trackNewFiles(
 	ctx context.Context, inputs *source.InputFolderSet, newFiles []newFile,
-) (currentPath func(string) string, _ error) {
-	if len(newFiles) == 0 && t.hasListedOnce {
-		return nil, nil
+) (currentPath func(string) string, err error) {
+	if len(newFiles) > 0 || !t.hasListedOnce {
+		if currentPath, err = t.findContinuedFragments(ctx, inputs, newFiles); err != nil {
+			return nil, err
+		}
+	}
+	if newFiles, err = t.checkPartFiles(ctx, newFiles, currentPath); err != nil {
+		return nil, err
+	}
+	t.dropSupersededFiles(newFiles)
+	if newFiles, err = t.followRotations(inputs, newFiles, currentPath); err != nil {
+		return nil, err
 	}
 
-	// Find the fragment that each new file continues. continuedIDs[i] stays empty if newFiles[i] continues none.
+	for _, added := range t.withoutPendingCopies(inputs, newFiles) {
+		if err := t.trackNewFile(added); err != nil {
+			return nil, err
+		}
+	}
+	return currentPath, nil
+}
+
+// findContinuedFragments sets the continuedID of the newly listed files that begin with a known fragment's content.
+func (t *tailer) findContinuedFragments(
+	ctx context.Context, inputs *source.InputFolderSet, newFiles []newFile,
+) (currentPath func(string) string, _ error) {
+	for i := range newFiles {
+		newFiles[i].path = inputs.BookmarkPath(newFiles[i].listing)
+	}
 	resumable := t.resumableFragments()
 	ids := slices.Sorted(maps.Keys(resumable.Files))
 	compared, err := t.matchKnownFiles(ctx, inputs, newFiles, resumable, ids)
 	if err != nil {
 		return nil, err
 	}
-	continuedIDs := make([]string, len(newFiles))
+
 	for i, m := range compared.Matches {
 		if m.Kind == fileid.Unchanged || m.Kind == fileid.Grown {
-			continuedIDs[i] = ids[m.KnownFile.GetId()]
-			delete(resumable.Files, continuedIDs[i])
+			newFiles[i].continuedID = ids[m.KnownFile.GetId()]
+			delete(resumable.Files, newFiles[i].continuedID)
 		}
-	}
-	if err := t.matchReappearedFiles(newFiles, resumable, continuedIDs); err != nil {
-		return nil, err
-	}
-
-	t.warnReplacedPartFiles(inputs, newFiles, continuedIDs)
-	t.dropSupersededFiles(continuedIDs)
-	for i, added := range newFiles {
-		m := compared.Matches[i]
-		changedBetweenRuns := m.Kind == fileid.Changed && !m.KnownFile.GetGone() && !t.hasListedOnce
-		if changedBetweenRuns {
-			t.buffer.warnTruncated(added.listing.GetName(), 0)
-		} else if m.WasRenamed {
+		if m.WasRenamed {
 			oldName := filepath.Base(m.KnownFile.GetPath())
-			t.buffer.AddWarning(note.RenamedFiles.New("files", "1 file", "old", oldName, "file", added.listing.GetName()).GetText())
-		}
-		if err := t.trackNewFile(added, continuedIDs[i]); err != nil {
-			return nil, err
+			t.buffer.AddNote(note.RenamedFiles.New("files", "1 file", "old", oldName, "file", newFiles[i].listing.GetName()))
 		}
 	}
-	return compared.CurrentPath, nil
-}
-
-// warnReplacedPartFiles warns about each folder in which new "part-" files have replaced all the known ones. This
-// happens when the folder is another job's output, and that job overwrites it or rewrites its running totals.
-func (t *tailer) warnReplacedPartFiles(inputs *source.InputFolderSet, newFiles []newFile, continuedIDs []string) {
-	// Both maps are keyed by the folder's path. The values of the first are the folder names to show to the user.
-	foldersWithNewParts := map[string]string{}
-	keepsOldParts := map[string]bool{}
-	for i, added := range newFiles {
-		if path := inputs.BookmarkPath(added.listing); source.IsPartFile(path) && continuedIDs[i] == "" {
-			foldersWithNewParts[location.Dir(path)] = location.Dir(added.listing.GetName())
-		} else if source.IsPartFile(path) {
-			keepsOldParts[location.Dir(path)] = true
-		}
-	}
-	if len(foldersWithNewParts) == 0 {
-		return
-	}
-
-	for _, f := range t.trackedFiles {
-		if path := inputs.BookmarkPath(f.listing); !f.isMissing && source.IsPartFile(path) {
-			keepsOldParts[location.Dir(path)] = true
-		}
-	}
-	for _, known := range t.buffer.allKnownFiles().Files {
-		folder := location.Dir(known.Path)
-		if source.IsPartFile(known.Path) && foldersWithNewParts[folder] != "" && !keepsOldParts[folder] {
-			t.buffer.AddWarning(note.PartsReplaced.New("folder", foldersWithNewParts[folder]).GetText())
-			delete(foldersWithNewParts, folder)
-		}
-	}
+	return compared.CurrentPath, t.matchReappearedFiles(newFiles, resumable)
 }
 
 // resumableFragments returns the known fragments that a newly listed file may continue. A log file is excluded if it is
@@ -288,7 +355,7 @@ func (t *tailer) resumableFragments() KnownFiles {
 	maps.DeleteFunc(resumable.Files, func(_ string, known KnownFile) bool { return known.EndsHash == 0 })
 	for _, f := range t.trackedFiles {
 		isOpenUnderOtherName := f.isMissing && f.file != nil && hasDirectoryEntry(f.file.File)
-		if !f.isMissing || isOpenUnderOtherName {
+		if !f.isMissing || f.isOverwritten || f.isOutsideInput || isOpenUnderOtherName {
 			delete(resumable.Files, f.fragmentID)
 		}
 	}
@@ -329,8 +396,8 @@ func (t *tailer) matchKnownFiles(
 }
 
 // matchReappearedFiles finds files that were renamed to a name outside the pattern and now match it again under another
-// name. If newFiles[i] is such a file, it stores the file's fragment ID in continuedIDs[i].
-func (t *tailer) matchReappearedFiles(newFiles []newFile, resumable KnownFiles, continuedIDs []string) error {
+// name. If newFiles[i] is such a file, it sets its continuedID.
+func (t *tailer) matchReappearedFiles(newFiles []newFile, resumable KnownFiles) error {
 	idsByKey := map[string]string{}
 	for id, known := range resumable.Files {
 		idsByKey[known.fileKey(id)] = id
@@ -338,7 +405,7 @@ func (t *tailer) matchReappearedFiles(newFiles []newFile, resumable KnownFiles, 
 
 	for i, added := range newFiles {
 		id := idsByKey[added.fileKey]
-		if id == "" || continuedIDs[i] != "" {
+		if id == "" || added.continuedID != "" {
 			continue
 		}
 
@@ -352,17 +419,20 @@ func (t *tailer) matchReappearedFiles(newFiles []newFile, resumable KnownFiles, 
 			return err
 		}
 		if hasSamePrefix {
-			continuedIDs[i] = id
+			newFiles[i].continuedID = id
 		}
 	}
 	return nil
 }
 
-// dropSupersededFiles stops following the old files of the given fragments, because new files have taken over these
-// fragments.
-func (t *tailer) dropSupersededFiles(ids []string) {
+// dropSupersededFiles stops following the old files of the fragments that new files continue.
+func (t *tailer) dropSupersededFiles(newFiles []newFile) {
+	isContinued := map[string]bool{}
+	for _, added := range newFiles {
+		isContinued[added.continuedID] = true
+	}
 	t.trackedFiles = slices.DeleteFunc(t.trackedFiles, func(f *tailedFile) bool {
-		isSuperseded := f.isMissing && slices.Contains(ids, f.fragmentID)
+		isSuperseded := f.isMissing && isContinued[f.fragmentID]
 		if isSuperseded {
 			t.untrackFile(f)
 		}
@@ -370,30 +440,49 @@ func (t *tailer) dropSupersededFiles(ids []string) {
 	})
 }
 
-// trackNewFile starts to follow a newly listed file. The file continues the fragment with the given ID, or becomes
-// a new fragment if the ID is empty.
-func (t *tailer) trackNewFile(added newFile, id string) error {
+// trackNewFile starts to follow a new file, as the fragment that it continues or as a new one.
+func (t *tailer) trackNewFile(added newFile) error {
+	file, err := t.openNewFile(added)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	if info, err := file.Stat(); err == nil && info.Size() < added.listing.GetSizeBytes() {
+		return errRenamedDuringListing // the file was truncated
+	}
+
 	// FileSource.Since stores a position under the key of each file that it skips. Use the key as the ID, so that this
 	// position applies.
+	id := added.continuedID
 	wasSkippedBySince := t.startPositions[added.fileKey] > 0 && t.buffer.knownFile(added.fileKey).FingerprintBytes == 0
 	if id == "" && wasSkippedBySince {
 		id = added.fileKey
 	} else if id == "" {
 		id = t.newFragmentID(added.fileKey)
 	}
+	t.buffer.updateKnownFile(id, func(known *KnownFile) {
+		known.FoundAt = cmp.Or(known.FoundAt, time.Now().UnixNano())
+		if added.continuedID == "" {
+			known.FormerPath = cmp.Or(added.formerPath, added.path)
+			known.SkippedBytes = added.skippedBytes
+			known.Edition = added.edition
+		}
+	})
 
-	f := t.trackFile(added.fileKey, id, added.listing)
-	t.updateFromListing(f, added.listing, added.size)
-
-	// If reading starts in the middle of the file, the fingerprint must cover what comes before.
-	if f.nextFingerprintBytes() == 0 {
-		return nil
-	}
-	file, err := t.openNewFile(added)
-	if err != nil {
+	f := t.trackFile(id, added)
+	if err := t.rememberStart(f, file); err != nil {
 		return err
 	}
-	defer file.Close()
+	t.updateFromListing(f, added.listing, added.size)
+	if f.readOffset > 0 && !t.source.IsFinite && !f.isCompressed() {
+		overlap := min(f.readOffset, overwriteCheckBytes)
+		f.lastReadBytes, err = file.readRange(f.readOffset-overlap, overlap)
+		if err != nil {
+			return err
+		}
+	}
+
+	// If reading starts in the middle of the file, the fingerprint must cover what comes before.
 	return f.updateFingerprint(file)
 }
 

@@ -17,7 +17,7 @@ func openFileBudget() int {
 	return max(connlimit.MaxFiles()/2/int(max(runningTailers.Load(), 1)), 1)
 }
 
-// makeRoomForFile closes files if the tailer has used up its budget. A closed file may be rotated away before it is
+// makeRoomForFile closes files if the tailer has used up its budget. A closed file may be deleted before it is
 // opened again, which is least likely for those that grew longest ago. It frees a quarter of the budget at once, so that
 // a backlog isn't sorted again for each of its files.
 func (t *tailer) makeRoomForFile() {
@@ -32,7 +32,7 @@ func (t *tailer) makeRoomForFile() {
 		if t.openFileCount <= t.openFileBudget*3/4 {
 			break
 		}
-		// A missing file can't be opened again, so it stays open until all of its records are delivered.
+		// A missing file may not be found again, so it stays open until all of its records are delivered.
 		hasRecordsLeft := f.readOffset < max(f.listedSize, f.sizeAtLastRead) || f.hasPendingMultilineRecord()
 		if !f.isMissing || !hasRecordsLeft {
 			f.close()

@@ -43,6 +43,9 @@ func (t *tailer) shouldKeepTurn(f *tailedFile, grown bool) bool {
 	if t.source.IsFinite { // a finite file is closed at its end, unless it is compressed
 		return grown && f.file != nil
 	}
+	if f.isFinal && grown { // the last record may have no newline, and must precede the records of the log's successor
+		return true
+	}
 	return grown && f.readOffset < f.turnEndOffset || t.awaitsLastMultilineRecord(f)
 }
 
@@ -69,7 +72,7 @@ func (t *tailer) openWaitingFiles() error {
 		if t.openFileCount >= t.openFileBudget {
 			break
 		}
-		if f.file != nil || f.isMissing {
+		if f.file != nil || f.isMissing && !f.isOutsideInput || f.isCompressed() {
 			continue
 		}
 		if err := t.reopenIfNeeded(f); err != nil {

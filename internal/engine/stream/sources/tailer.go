@@ -2,6 +2,7 @@ package sources
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -13,23 +14,23 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // This file follows files as they grow, as `tail -F` does. FileSource.Run alternates between two steps:
 //
-//  1. scanFiles lists the files, and matches them with the tracked files by key, so that a renamed file keeps its
-//     position. known_files.go decides what to do with an unknown key.
+//  1. scanFiles (tailer_scan.go) lists the files, and matches them with the tracked files by key, so that a renamed
+//     file keeps its position. known_files.go decides what to do with an unknown key.
 //  2. readFiles reads what was appended to each tracked file, and delivers the complete records to the buffer.
 //
 // A tracked file is usually open. It is closed to save descriptors or at the end of a finite input, and is reopened
 // when a listing shows that it has grown. If a listing lacks the file, it is missing, but is still read while it is
 // open, because a rotated log may still be written. It is untracked once it has stopped growing.
 //
-// A fragment's position never moves back. If a file is truncated or overwritten, its fragment ends, and the next
-// listing tracks the new content as a new fragment. Only the source's goroutine uses this state.
+// A fragment's position never moves back. If a file is truncated or overwritten, the next listing tracks the new
+// content as a new fragment. The old fragment, like that of a missing file, continues wherever rotation.go finds its
+// content. Only the source's goroutine uses this state.
 
 // tailer reads files as they grow.
 type tailer struct {
@@ -37,14 +38,29 @@ type tailer struct {
 	format          TextFormat
 	startPositions  Positions
 	buffer          *Buffer
-	filesByKey      map[string]*tailedFile // the followed files, by key
-	trackedFiles    []*tailedFile          // in the order of discovery
-	roundRobinQueue []*tailedFile          // the files whose turn in the current round has not ended; see readRoundRobin
-	openFileCount   int                    // how many files are open
-	openFileBudget  int                    // how many files may be open
-	lastListing     map[string]listedFile  // the last listing
+	filesByKey      map[string]*tailedFile  // the followed files, by key
+	trackedFiles    []*tailedFile           // in the order of discovery
+	roundRobinQueue []*tailedFile           // the files whose turn in the current round has not ended; see readRoundRobin
+	openFileCount   int                     // how many files are open
+	openFileBudget  int                     // how many files may be open
+	lastListing     map[string]listingEntry // the last listing, by path
 
-	hasListedOnce bool // the first listing is complete
+	pendingCopiesFoundAt map[listedFile]time.Time // see withoutPendingCopies
+	hasListedOnce        bool                     // the first listing is complete
+	isFormatUnknown      bool                     // the stream isn't planned yet, and the tailer only lists files
+}
+
+func (s *FileSource) newTailer(format TextFormat, from Positions, to *Buffer) *tailer {
+	t := &tailer{source: s, format: format, startPositions: Positions{}, buffer: to, filesByKey: map[string]*tailedFile{}}
+	maps.Copy(t.startPositions, from)
+	return t
+}
+
+// listingEntry is a file in the last listing.
+type listingEntry struct {
+	listedFile
+	listing *workpb.Fragment
+	inode   string // see inodeKey; without the creation time
 }
 
 // listedFile is a listed file, with its key.
@@ -65,7 +81,7 @@ type tailedFile struct {
 	lastReadBytes []byte           // the end of the last read (see readAppended); empty if the input is finite
 	lastGrewAt    time.Time        // when the file was discovered, or when data that was appended later was last read
 	isMissing     bool             // the file was missing from the last listing
-	isReplaced    bool             // a read found the content overwritten, although the key may be the same
+	isOverwritten bool             // the file no longer has this fragment's content, although the key may be the same
 	isUntracked   bool             // the file is no longer followed
 
 	initialSize    int64 // the file's size when it was discovered
@@ -73,176 +89,31 @@ type tailedFile struct {
 	turnEndOffset  int64 // the position at which the file's current turn ends; 0 between turns
 
 	pathBeforeRotation string // the file's path before any log rotation
-	warnedTruncated    bool   // see warnTruncated
-}
-
-// scanFilesWithRetry calls scanFiles, and retries if a file was renamed during the call.
-func (t *tailer) scanFilesWithRetry(ctx context.Context) (err error) {
-	for range maxListAttempts {
-		if err = t.scanFiles(ctx); !errors.Is(err, errRenamedDuringListing) {
-			break
-		}
-	}
-	return err
-}
-
-// scanFiles finds new, renamed, replaced and deleted files.
-func (t *tailer) scanFiles(ctx context.Context) error {
-	list, err := t.source.listFiles(ctx)
-	if err != nil {
-		return err
-	}
-
-	listedKeys := map[string]bool{}
-	previousListing := t.lastListing
-	t.lastListing = make(map[string]listedFile, len(list))
-	var newFiles []newFile
-	for _, fragment := range list {
-		if fragment.GetSizeBytes() == 0 {
-			continue
-		}
-
-		// A tracked file that is unchanged since the previous listing keeps its key, and needn't be opened.
-		previous := previousListing[fragment.GetPath()]
-		entry := listedFile{size: fragment.GetSizeBytes(), modifiedUnixNanos: fragment.GetModifiedUnixNanos(), fileKey: previous.fileKey}
-		isUnchanged := entry == previous && time.Since(time.Unix(0, entry.modifiedUnixNanos)) > minAgeToTrustModTime
-		if f := t.filesByKey[entry.fileKey]; f != nil && !f.isReplaced && isUnchanged {
-			listedKeys[entry.fileKey] = true
-			t.lastListing[fragment.GetPath()] = entry
-			f.listedSize = entry.size
-			continue
-		}
-
-		// Read the file's key. Files that are not text are ignored, unless the input is finite.
-		file, key, err := t.source.openFile(fragment)
-		if errors.Is(err, errNotPlainText) && t.source.IsFinite {
-			return processor.Fatal("%s can't be read as a stream: %v. Leave it out, unpack it, or use --incremental", fragment.GetName(), err)
-		}
-		if err != nil && !errors.Is(err, errNotPlainText) {
-			return err
-		}
-		if file == nil {
-			continue
-		}
-
-		// If the path has the same inode as before but another first line, the file was overwritten.
-		if old := t.filesByKey[entry.fileKey]; old != nil && old.fileKey != key && inodePartOfKey(old.fileKey) == inodePartOfKey(key) {
-			old.warnTruncated()
-		}
-		if f := t.filesByKey[key]; f != nil {
-			err = t.recheckTrackedFile(f, fragment, file)
-		} else if !listedKeys[key] {
-			newFiles = append(newFiles, newFile{fragment, key, file.readableBytes(fragment)})
-		}
-		file.Close()
-		if err != nil {
-			return err
-		}
-
-		entry.fileKey = key
-		listedKeys[key] = true
-		t.lastListing[fragment.GetPath()] = entry
-	}
-
-	// trackNewFiles depends on isMissing, because a new file may continue the fragment of a missing one.
-	for _, f := range t.trackedFiles {
-		f.isMissing = !listedKeys[f.fileKey] || t.filesByKey[f.fileKey] != f
-	}
-	inputs := source.NewInputFolderSet(t.source.Spec, list, source.Options{Roots: t.source.DataRoots})
-	currentPath, err := t.trackNewFiles(ctx, inputs, newFiles)
-	if err != nil {
-		return err
-	}
-
-	t.buffer.updateKnownPaths(inputs, t.trackedFiles, currentPath)
-	t.buffer.markRotatedFiles(t.trackedFiles)
-	t.reportExistingFiles()
-	return nil
-}
-
-// recheckTrackedFile checks an already followed file against a new listing. If the file was overwritten, it becomes a
-// new fragment.
-func (t *tailer) recheckTrackedFile(f *tailedFile, listed *workpb.Fragment, file *fileReader) (err error) {
-	size := file.readableBytes(listed)
-
-	// A file that was modified without growing may have been overwritten with content of the same length.
-	isContinuation := true
-	if size == f.readOffset && listed.GetModifiedUnixNanos() != f.listing.GetModifiedUnixNanos() {
-		if _, isContinuation, err = f.readAppended(file); err != nil {
-			return err
-		}
-	}
-
-	wasOverwritten := size < f.readOffset || f.isReplaced || !isContinuation
-	if wasOverwritten {
-		f.warnTruncated()
-		f.closeUntilGrown()
-		t.startPositions[f.fragmentID] = f.position
-		f = t.trackFile(f.fileKey, t.newFragmentID(f.fileKey), listed)
-	}
-	t.updateFromListing(f, listed, size)
-	return nil
-}
-
-// updateFromListing takes a file's name and size from a listing.
-func (t *tailer) updateFromListing(f *tailedFile, listed *workpb.Fragment, size int64) {
-	f.listing = listed
-	f.listedSize = size
-	f.modifiedAt = time.Unix(0, listed.GetModifiedUnixNanos())
-	// Data that exists at the first listing is a backlog, so don't count it toward the arrival rate.
-	if !t.hasListedOnce {
-		f.maxSeenSize = listed.GetSizeBytes()
-	}
-	f.recordSize(size)
-	t.buffer.SetFileName(f.fragmentID, listed.GetName())
-}
-
-// reportExistingFiles reports to the buffer which fragments still have a file.
-func (t *tailer) reportExistingFiles() {
-	existing := map[string]bool{}
-	for _, f := range t.trackedFiles {
-		// A file that no longer matches the pattern counts as existing while it is open, because it may still
-		// grow.
-		if !f.isMissing || f.file != nil {
-			existing[f.fragmentID] = true
-		}
-	}
-	for _, id := range t.buffer.setExistingFiles(existing) {
-		delete(t.startPositions, id)
-	}
-}
-
-// markMissingFilesIdle tells the buffer not to wait for the files that have a position but are gone.
-func (t *tailer) markMissingFilesIdle() {
-	missing := maps.Clone(t.startPositions)
-	for _, f := range t.trackedFiles {
-		delete(missing, f.fragmentID)
-	}
-	for id := range missing {
-		if isFileFragment(id) {
-			t.buffer.SetFileName(id, "a file that is gone")
-		}
-		t.buffer.MarkIdle(id)
-	}
+	head               []byte // the first bytes that were read, up to headBytes; nil while the file is closed
+	headerBytes        int64  // the length of the text before the first record, if it is known before reading
+	needsSearch        bool   // the next listing must search the folder for the fragment's content
+	isOutsideInput     bool   // the file is missing, but a search has found it at the path in listing
+	isFinal            bool   // the file is a copy or an archive of a log, so nothing will be appended
 }
 
 // trackFile starts to follow a file as the fragment with the given ID. Reading starts at that fragment's saved
 // position.
-func (t *tailer) trackFile(key, id string, listed *workpb.Fragment) *tailedFile {
-	at := t.startPositions[id]
+func (t *tailer) trackFile(id string, added newFile) *tailedFile {
+	at := max(t.startPositions[id], t.buffer.knownFile(id).SkippedBytes)
+	name := cmp.Or(added.displayName, added.listing.GetName())
 	f := &tailedFile{
-		recordSplitter:     recordSplitter{format: t.format, fragmentID: id, position: at, displayName: listed.GetName(), buffer: t.buffer},
-		fileKey:            key,
+		recordSplitter:     recordSplitter{format: t.format, fragmentID: id, position: at, displayName: name, buffer: t.buffer},
+		fileKey:            added.fileKey,
+		listedSize:         added.size,
 		readOffset:         at,
 		lastGrewAt:         time.Now(),
-		initialSize:        listed.GetSizeBytes(),
-		pathBeforeRotation: pathBeforeRotation(listed.GetPath()),
-	}
-	if at > 0 && !t.source.IsFinite {
-		f.lastReadBytes = []byte{t.format.Newline()} // a saved position always follows a newline, so expect one there
+		initialSize:        added.listing.GetSizeBytes(),
+		pathBeforeRotation: pathBeforeRotation(added.listing.GetPath()),
+		isOutsideInput:     added.formerPath != "",
+		isFinal:            added.isFinal,
 	}
 
-	t.filesByKey[key] = f
+	t.filesByKey[added.fileKey] = f
 	t.trackedFiles = append(t.trackedFiles, f)
 	t.buffer.SetFileName(id, f.displayName)
 	t.buffer.MarkHasInput(id)
@@ -254,7 +125,7 @@ func (t *tailer) untrackFile(f *tailedFile) {
 	f.close()
 	f.isUntracked = true
 	t.startPositions[f.fragmentID] = f.position
-	if t.filesByKey[f.fileKey] == f && !f.isReplaced {
+	if t.filesByKey[f.fileKey] == f {
 		delete(t.filesByKey, f.fileKey)
 	}
 }
@@ -298,24 +169,40 @@ func (t *tailer) advanceFile(ctx context.Context, f *tailedFile) (grown bool, er
 	if grown, err = t.readNextChunk(ctx, f); err != nil {
 		return false, err
 	}
-	if t.source.IsFinite && (!grown || f.file == nil) {
-		return grown, f.deliverLastRecord(ctx)
-	}
-	if !grown && f.isMissing && (f.file == nil || time.Since(f.lastGrewAt) > idleFileTimeout) {
-		t.buffer.MarkIdle(f.fragmentID) // a truncated file may not have been marked idle since its last record
+
+	switch {
+	case t.source.IsFinite && f.needsSearch: // a finite input is listed only once
+		t.buffer.MarkIdle(f.fragmentID)
 		t.untrackFile(f)
+		return false, t.reportGap(f.fragmentID, f.displayName, f.position)
+	case t.source.IsFinite && (!grown || f.file == nil):
+		return grown, f.deliverLastRecord(ctx)
+	case grown || f.needsSearch || !f.isMissing:
+		return grown, nil
+	case f.file != nil && time.Since(f.lastGrewAt) <= idleFileTimeout:
+		return false, nil
 	}
-	return grown, nil
+
+	if t.hasFinalRemainder(f) {
+		err = f.deliverRemainder(ctx)
+	}
+	t.buffer.MarkIdle(f.fragmentID) // a truncated file may not have been marked idle since its last record
+	t.untrackFile(f)
+	return false, err
 }
 
 // reopenIfNeeded opens a closed file if it has records to deliver, or if it may still grow and few files are open.
 // Otherwise f.file stays nil.
 func (t *tailer) reopenIfNeeded(f *tailedFile) error {
+	if f.needsSearch || f.isOverwritten {
+		return nil
+	}
 	hasUnreadData := f.listedSize > f.readOffset
-	shouldWatchForGrowth := !f.isMissing && !t.source.IsFinite && t.openFileCount < min(maxIdleOpenFiles, t.openFileBudget/2)
-	hasPendingRecord := !f.isMissing && !t.source.IsFinite && f.hasPendingMultilineRecord()
+	mayGrow := (!f.isMissing || f.isOutsideInput) && !t.source.IsFinite && !f.isCompressed()
+	shouldWatchForGrowth := mayGrow && t.openFileCount < min(maxIdleOpenFiles, t.openFileBudget/2)
+	hasPendingRecord := mayGrow && f.hasPendingMultilineRecord()
 	isPendingRecordDue := hasPendingRecord && time.Since(f.lastGrewAt) > multilineRecordTimeout
-	if !hasUnreadData && !shouldWatchForGrowth && !isPendingRecordDue {
+	if !hasUnreadData && !shouldWatchForGrowth && !isPendingRecordDue && !f.isFinal {
 		if !hasPendingRecord {
 			t.buffer.MarkIdle(f.fragmentID)
 		}
@@ -323,7 +210,7 @@ func (t *tailer) reopenIfNeeded(f *tailedFile) error {
 	}
 
 	t.makeRoomForFile()
-	file, key, err := t.source.openFile(f.listing)
+	file, key, err := t.source.openAnyFile(f.listing, t.source.IsFinite || f.isCompressed() || f.isFinal)
 	if err != nil && !errors.Is(err, errNotPlainText) {
 		return err
 	}
@@ -331,7 +218,7 @@ func (t *tailer) reopenIfNeeded(f *tailedFile) error {
 	f.file = file
 	if key != f.fileKey { // another file now has this name; leave it for the next listing to find
 		f.closeUntilGrown()
-		t.buffer.MarkIdle(f.fragmentID)
+		f.needsSearch = true
 		return nil
 	}
 	t.openFileCount++
@@ -352,23 +239,20 @@ func (t *tailer) readNextChunk(ctx context.Context, f *tailedFile) (grown bool, 
 		return false, err
 	}
 	if !isContinuation {
-		f.warnTruncated()
-		f.closeUntilGrown()
-		f.isReplaced = true
+		t.markOverwritten(f)
 		return false, nil
 	}
 
 	// Nothing was appended. After a while, a pending multi-line record counts as complete, and the file may be closed.
 	if len(chunk) == 0 {
+		if f.isFinal || f.isCompressed() {
+			return false, t.finishFinalFile(ctx, f)
+		}
 		if !t.source.IsFinite && f.hasPendingMultilineRecord() && time.Since(f.lastGrewAt) > multilineRecordTimeout {
-			records, from := f.takeRemainder()
-			if err := f.updateFingerprint(f.file); err != nil {
-				return false, err
-			}
-			return true, f.deliverRecords(ctx, records, from)
+			return true, f.deliverRemainder(ctx)
 		}
 		f.markIdleIfFlushed()
-		if time.Since(f.lastGrewAt) > idleFileTimeout && t.openFileCount > maxIdleOpenFiles {
+		if !f.isMissing && time.Since(f.lastGrewAt) > idleFileTimeout && t.openFileCount > maxIdleOpenFiles {
 			f.close()
 			t.openFileCount--
 		}
@@ -376,30 +260,35 @@ func (t *tailer) readNextChunk(ctx context.Context, f *tailedFile) (grown bool, 
 	}
 
 	// If the key has changed, the file was truncated and has grown again, so the chunk belongs to other content.
-	key, _, err := readFileKey(f.file.File, t.source.IsFinite)
+	key, _, err := readFileKey(f.file.File, true)
 	if err != nil {
 		f.closeUntilGrown()
 		return false, err
 	}
 	if key != f.fileKey {
-		f.warnTruncated()
-		f.closeUntilGrown()
+		t.markOverwritten(f)
 		return false, nil
 	}
 
 	f.readOffset += int64(len(chunk))
+	if int64(len(f.head)) < min(f.readOffset, headBytes) && !t.source.IsFinite && !f.isCompressed() {
+		f.head, err = f.file.readRange(0, min(f.readOffset, headBytes))
+		if err != nil {
+			return false, err
+		}
+	}
 	if f.readOffset > f.initialSize {
 		f.lastGrewAt = time.Now()
 	}
-	f.recordSize(f.maxSeenSize) // update the unread size
 
 	// Update the fingerprint before the records are delivered, so that it covers any position that a checkpoint saves.
 	records, from := f.appendText(chunk)
+	f.recordSize(f.maxSeenSize) // update the unread size
 	if err := f.updateFingerprint(f.file); err != nil {
 		return false, err
 	}
 
-	if !t.source.IsFinite {
+	if !t.source.IsFinite && !f.isCompressed() {
 		f.lastReadBytes = append(f.lastReadBytes, chunk[max(len(chunk)-overwriteCheckBytes, 0):]...)
 		f.lastReadBytes = bytes.Clone(f.lastReadBytes[max(len(f.lastReadBytes)-overwriteCheckBytes, 0):])
 	} else if f.readOffset >= f.listedSize {
@@ -416,6 +305,9 @@ func (f *tailedFile) readAppended(file *fileReader) (chunk []byte, isContinuatio
 	if info, err := file.Stat(); err == nil && file.openDecompressor == nil {
 		size = info.Size()
 	}
+	if isLost, err := f.hasLostContent(file, size); isLost || err != nil {
+		return nil, false, err
+	}
 	f.sizeAtLastRead = size
 	end := size
 	if f.readOffset < f.turnEndOffset {
@@ -430,16 +322,6 @@ func (f *tailedFile) readAppended(file *fileReader) (chunk []byte, isContinuatio
 		f.recordSize(size)
 	}
 	return chunk, isContinuation, err
-}
-
-// deliverLastRecord delivers the last record of a finite file, if that record has no newline or has several lines.
-func (f *tailedFile) deliverLastRecord(ctx context.Context) error {
-	record, from := f.takeRemainder()
-	if err := f.deliverRecords(ctx, record, from); err != nil {
-		return err
-	}
-	f.buffer.MarkIdle(f.fragmentID)
-	return nil
 }
 
 // readHeaderColumns reads the file's header, and sets f.columns if the names differ from those of the input.
@@ -484,4 +366,5 @@ func (f *tailedFile) close() {
 		f.file.Close()
 		f.file = nil
 	}
+	f.head = nil
 }

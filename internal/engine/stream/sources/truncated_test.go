@@ -10,33 +10,6 @@ import (
 	"time"
 )
 
-func TestTruncation_RereadsFileWithWarning(t *testing.T) {
-	for _, text := range []string{"a\n", "x\n", "a\nlonger-than-before\n", "x\nb\nhalf\n"} {
-		synctest.Test(t, func(t *testing.T) {
-			f := follow(t, t.TempDir(), nil)
-			wantNote := func(part string) {
-				t.Helper()
-				time.Sleep(3 * listInterval)
-				if notes := f.buffer.TakeLosses().Warnings; len(notes) != 1 || !strings.Contains(notes[0], part) {
-					t.Errorf("%q: got the notes %q, want one with %q", text, notes, part)
-				}
-			}
-			f.write("app.log", 0, "a\nb\nhal")
-			f.expectRecords("a", "b")
-			synctest.Wait()
-			f.write("app.log", os.O_TRUNC, text)
-			f.expectRecords(strings.Fields(text)...)
-			wantNote("at least 3 unread bytes are lost")
-
-			f.stop()
-			f.write("app.log", os.O_TRUNC, "y\n")
-			f = f.restart()
-			f.expectRecords("y")
-			wantNote("may be lost")
-		})
-	}
-}
-
 // After a truncation, a writer without O_APPEND continues at its old offset. The NUL bytes before its next line
 // are not a record.
 func TestTruncation_LeadingNULsAreNotARecord(t *testing.T) {

@@ -50,7 +50,7 @@ var requestedLosses = []lossGroup{
 	}},
 	{"--keep-late=false or --max-bad", []*Kind{DroppedLate, StreamLate, StreamLateAfterIdle}},
 	{"--if-changed", []*Kind{SkippedChanged, AddedTwice, ReplacedRuns, SkippedCommits, AppendMayRepeat, PartsGone}},
-	{"--on-gap", []*Kind{SkippedDamage, SkippedMessages}},
+	{"--on-gap", []*Kind{SkippedDamage, SkippedMessages, SkippedFileGap}},
 	{"--skip-existing", []*Kind{SkippedExisting}},
 	{"--csv-strict=false", []*Kind{SurplusFields}},
 	{"--keep-warm", []*Kind{ReusedProcess}},
@@ -88,14 +88,11 @@ var acceptedLosses = []lossGroup{
 	{"Somebody else has changed the input or the output, often on purpose.", []*Kind{
 		UnseenChanges, TableRefilled, KeptMarker, FailedGone, AdoptedOutputs, FileMissing, OutputWasRemoved, FilesGone,
 	}},
-	{"File systems offer no snapshot of files that are being written.", []*Kind{UnfinishedRecord, WaitingInput, UnlistedFiles}},
+	{"File systems offer no snapshot of files that are being written.", []*Kind{UnfinishedRecord, WaitingInput, UnlistedFiles, FileTruncated}},
+	{"The user has stopped the stream, and a pipe can't be read again.", []*Kind{StoppedBeforeBatch}},
 	{"A job reads what its account may see.", []*Kind{RowSecurity}},
 	{"A watermark can follow only the times that the records have.", []*Kind{StreamTimeless, StreamFutureTimes, TimeAfterFilter}},
 	{"A mount or a clock is wrong, which Millrace can't tell from a correct one.", []*Kind{HostPassedOver, CursorAhead}},
-	{"A stream keeps running with the columns, windows and files that it has, and doesn't hold back what misses them.", []*Kind{
-		StreamInput, PartsReplaced, LostWhileWaiting,
-		JoinReorders, StaleRows, StoppedClock,
-	}},
 }
 
 // harmlessKinds are the warnings and notices that admit no loss. They are about speed, progress or how the job runs.
@@ -106,5 +103,5 @@ var harmlessKinds = []*Kind{
 	StreamContinues, ShortBatches, StreamInputFull, StreamResultsFull, StreamEarlierResults, SchemaChanged, RenamedFiles,
 	WaitingForTransactions, NoOutputFile, WaitingForValues, Misnamed, LargeBroadcast, UnusedTable, UnboundedDistinct, RunningTotals,
 	ClientNotice, SpeculationNeedsWorker, RetryRepeats, RetryStartsOver, RetryAppends, OutputOnWorkers, ChildAwaited, FunctionNotSent,
-	StreamDeadLettersFull,
+	StreamDeadLettersFull, GroupNotCommitted, WaitingForRegistry,
 }

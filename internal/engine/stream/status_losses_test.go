@@ -31,7 +31,7 @@ func TestLossReporter_ReportsFirstThenSummarizesEachMinute(t *testing.T) {
 		}
 		if second == 30 {
 			s.recordDeadLetter(format.NewBadRecord("f", 7, nil, "another error"), now)
-			s.recordInputWarning("f was truncated", now)
+			s.recordSourceNote(note.FileTruncated.New("file", "f"), now)
 		}
 		for _, n := range s.takeNotes(now) {
 			got = append(got, told(second, &note.Kind{Name: n.Kind}, n.Values["records"]))
@@ -39,7 +39,7 @@ func TestLossReporter_ReportsFirstThenSummarizesEachMinute(t *testing.T) {
 	}
 	want := []string{
 		told(0, note.StreamDeadLetter), told(0, note.StreamLate, "2 records"),
-		told(30, note.StreamDeadLetter), told(30, note.StreamInput),
+		told(30, note.StreamDeadLetter), told(30, note.FileTruncated),
 		told(60, note.StreamDeadLetterSum, "60 more records"), told(60, note.StreamLate, "120 more records"),
 		told(120, note.StreamDeadLetterSum, "39 more records"), told(120, note.StreamLate, "78 more records"),
 		told(250, note.StreamDeadLetter), told(250, note.StreamLate, "2 records"),

@@ -72,9 +72,9 @@ type Config struct {
 	// PlanTimeout is the time limit for planning a job that has no batch timeout. MaxBatchTimeout is an upper bound on
 	// every job's batch timeout, or 0 for no bound.
 	PlanTimeout, MaxBatchTimeout time.Duration
-	// JobRetention is the default time for which an ended job and its result are kept. RetriableJobRetention applies
-	// instead if it is longer, and the job can be retried.
-	JobRetention, RetriableJobRetention time.Duration
+	// JobRetention is the default time for which an ended job and its result are kept. ExtendedJobRetention applies
+	// instead if it is longer, and the job can be retried or has unread results.
+	JobRetention, ExtendedJobRetention time.Duration
 	// RetentionAfterRead is how long a job is kept after its last reader has left, in case that reader resumes.
 	// MaxRetentionExtension is the longest time by which readers can delay a job's expiry.
 	RetentionAfterRead, MaxRetentionExtension time.Duration
@@ -133,7 +133,7 @@ func DefaultConfig() Config {
 		MaxUnreadResultBytes: 1 << 30, MaxUnreadResultOutputs: 2_000,
 		MaxStreamQueueBytes: 1 << 30, MaxInlineQueueBytes: state.MaxInlineGroupBytes,
 
-		JobRetention: time.Hour, RetriableJobRetention: retries.RetentionPeriod,
+		JobRetention: time.Hour, ExtendedJobRetention: retries.RetentionPeriod,
 		RetentionAfterRead: 15 * time.Minute, MaxRetentionExtension: 24 * time.Hour,
 		SubmissionKeyRetention: 30 * 24 * time.Hour, TemporaryKeyRetention: 10 * time.Minute,
 

@@ -13,8 +13,8 @@ import (
 // An ended job is kept so that clients can read its result or retry it. It is forgotten, and its outputs are deleted,
 // in one of two ways:
 //
-//   - forgetExpiredJobs runs on a timer, and forgets the jobs whose retention has passed. Open readers and a possible
-//     retry (job_retriable_retention.go) extend the retention.
+//   - forgetExpiredJobs runs on a timer, and forgets the jobs whose retention has passed. Open readers, a possible
+//     retry and unread results (job_extended_retention.go) extend the retention.
 //   - pruneEndedJobs runs whenever a job ends, and forgets jobs early if there are more than MaxEndedJobs.
 //
 // A pinned job is never pruned. A job is pinned if it has set its own retention, or until a client has read its outcome.
@@ -45,7 +45,7 @@ func (l *Ledger) forgetExpiredJobs() {
 	l.nextJobExpiryAt = model.Never
 
 	next := model.Never
-	var overdue []*state.Job // past their default expiry, but kept for a retry
+	var overdue []*state.Job // past their default expiry, but kept for a retry or a reader
 	for _, job := range slices.Clone(l.state.Jobs) {
 		if !job.Phase.HasEnded() {
 			continue
@@ -54,10 +54,12 @@ func (l *Ledger) forgetExpiredJobs() {
 		case defaultExpiry > l.now:
 			next = min(next, max(defaultExpiry, l.now.Add(minJobScanInterval)))
 		case expiresAt > l.now:
-			// The job's default retention has passed, and it stays only so that it can be retried. Unpin it, so that
+			// The job's default retention has passed, and it stays only while there is room. Unpin it, so that
 			// it no longer counts toward the limit that refuses new jobs.
 			if job.AwaitsReader() {
-				l.stopAwaitingReader(job, job.HasReadingClients, job.ReadingClientsChangedAt)
+				l.stopAwaitingReader(job, &facts.HasReadersSet{
+					HasReadingClients: job.HasReadingClients, At: int64(job.ReadingClientsChangedAt), WasLeftUnread: job.HasUnreadResult(),
+				})
 			}
 			overdue = append(overdue, job)
 			next = min(next, l.now.Add(retentionCheckInterval))
@@ -71,7 +73,7 @@ func (l *Ledger) forgetExpiredJobs() {
 	l.scheduleJobExpiry(min(next, l.expireSubmissionKeys()))
 }
 
-// defaultJobExpiry returns when an ended job is forgotten if it can't be retried.
+// defaultJobExpiry returns when an ended job is forgotten if its retention is not extended.
 func (l *Ledger) defaultJobExpiry(job *state.Job) model.Time {
 	return l.jobExpiryWithMinRetention(job, 0)
 }
@@ -81,6 +83,9 @@ func (l *Ledger) defaultJobExpiry(job *state.Job) model.Time {
 // MaxRetentionExtension.
 func (l *Ledger) jobExpiryWithMinRetention(job *state.Job, minRetention time.Duration) model.Time {
 	retention := l.cfg.JobRetention
+	if job.StreamResults.Len() > 0 {
+		retention = max(retention, l.cfg.ExtendedJobRetention)
+	}
 	if own := job.Settings.Retention.AsDuration(); own > 0 {
 		retention = own
 	}
@@ -105,15 +110,15 @@ func (l *Ledger) jobExpiryWithMinRetention(job *state.Job, minRetention time.Dur
 //
 // Jobs that are being read are neither counted nor pruned; the shell limits their number. Failed streams and jobs
 // that are kept for bookmarks are counted as if they belonged to a separate user. So their user's later jobs don't
-// push them out. The other jobs that can be retried are a third such user.
+// push them out. The jobs with an extended retention are a third such user.
 func (l *Ledger) pruneEndedJobs() {
 	if l.prunableJobCount <= l.cfg.MaxEndedJobs {
 		return
 	}
 
 	type retentionBucket struct {
-		user                   string
-		isAwaited, isRetriable bool
+		user                  string
+		isAwaited, isExtended bool
 	}
 	jobsByBucket := map[retentionBucket][]*state.Job{}
 	var buckets []retentionBucket // in a deterministic order, unlike the map's keys
@@ -123,9 +128,9 @@ func (l *Ledger) pruneEndedJobs() {
 			continue
 		}
 		bucket := retentionBucket{
-			user:        job.Settings.User,
-			isAwaited:   job.RetainsIncrementalDeadLetters() || job.IsStreamAwaitingRetry(),
-			isRetriable: isKeptForRetry(job),
+			user:       job.Settings.User,
+			isAwaited:  job.RetainsIncrementalDeadLetters() || job.IsStreamAwaitingRetry(),
+			isExtended: hasExtendedRetention(job),
 		}
 		if len(jobsByBucket[bucket]) == 0 {
 			buckets = append(buckets, bucket)
@@ -208,19 +213,22 @@ func (l *Ledger) handleReaderClosed(e ReaderClosed) {
 	}
 
 	if job := l.state.Job(e.Job); e.HasReadOutcome && job.Phase.HasEnded() && job.AwaitsReader() {
-		l.stopAwaitingReader(job, hasReaders, l.now)
+		l.stopAwaitingReader(job, &facts.HasReadersSet{HasReadingClients: hasReaders, At: int64(l.now)})
 		l.pruneEndedJobs()
 	} else if !hasReaders {
 		l.logJobHasReaders(e.Job, false)
 	}
 }
 
-// stopAwaitingReader records that an ended job no longer waits for a reader. The same fact says whether the job has open
-// readers, and since when.
-func (l *Ledger) stopAwaitingReader(job *state.Job, hasReaders bool, since model.Time) {
+// stopAwaitingReader records that an ended job no longer waits for a reader. It completes and logs a fact that says
+// whether the job has open readers, and since when.
+func (l *Ledger) stopAwaitingReader(job *state.Job, readers *facts.HasReadersSet) {
+	readers.Job = uint64(job.ID)
+	readers.EndsReaderWait = true
+
 	l.jobMemory.adjustForJob(job, -1)
 	l.adjustPrunableJobCount(job, -1)
-	l.logFact(&facts.HasReadersSet{Job: uint64(job.ID), HasReadingClients: hasReaders, At: int64(since), EndsReaderWait: true})
+	l.logFact(readers)
 	l.jobMemory.adjustForJob(job, 1)
 	l.adjustPrunableJobCount(job, 1)
 }

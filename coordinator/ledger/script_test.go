@@ -291,7 +291,7 @@ func (h *harness) configure(a scriptCommand) {
 		case "keep":
 			c.MaxEndedJobs = int(a.intArg(name))
 		case "retriable":
-			c.RetriableJobRetention = a.durationArg(name)
+			c.ExtendedJobRetention = a.durationArg(name)
 		case "keys":
 			c.MaxSubmissionKeys = int(a.intArg(name))
 		case "jobs":

@@ -189,8 +189,13 @@ func (l *Ledger) handleResultsConfirmed(e ResultsConfirmed) ResponseCode {
 	l.dropOutputs(results.Entries.List, 0, e.Position)
 	l.logFact(&facts.ResultsConfirmed{Job: uint64(job.ID), Position: int64(e.Position)})
 
-	if job.Phase.HasEnded() && job.AwaitsReader() && results.Len() == 0 {
-		l.stopAwaitingReader(job, job.HasReadingClients, l.now)
+	if !job.Phase.HasEnded() || results.Len() > 0 {
+		return ResponseOK
+	}
+
+	l.scheduleJobExpiry(l.defaultJobExpiry(job)) // which is sooner, now that no result is left
+	if job.AwaitsReader() {
+		l.stopAwaitingReader(job, &facts.HasReadersSet{HasReadingClients: job.HasReadingClients, At: int64(l.now)})
 		l.pruneEndedJobs()
 	}
 	return ResponseOK

@@ -161,6 +161,7 @@ func (s *State) applyJobFact(f Fact) error {
 			job.HasReadingClients = f.HasReadingClients
 			job.ReadingClientsChangedAt = model.Time(f.At)
 			job.IsReaderWaitOver = job.IsReaderWaitOver || f.EndsReaderWait
+			job.WasLeftUnread = job.WasLeftUnread || f.WasLeftUnread
 			return nil
 		})
 	case *facts.JobForgotten:

@@ -113,6 +113,8 @@ type Job struct {
 	ReadingClientsChangedAt model.Time
 	// IsReaderWaitOver means that the job's latest run no longer waits for a reader. See AwaitsReader.
 	IsReaderWaitOver bool
+	// WasLeftUnread means that nobody had read the job's result when its default retention passed.
+	WasLeftUnread bool
 
 	// FactCountAtDriverChange is the number of facts in the log when a stream last got a new driver. Drivers' leases with
 	// fewer required facts are void.
@@ -151,6 +153,11 @@ func (job *Job) mayStillRun() bool {
 // failure. It is false once the job was cancelled, or its default retention has passed. A stream instead awaits its
 // reader until it has ended, and all of its results are confirmed.
 func (job *Job) AwaitsReader() bool { return job.Settings.AwaitsReader && !job.IsReaderWaitOver }
+
+// HasUnreadResult reports whether the job is done, and no client has read its whole result within its default retention.
+func (job *Job) HasUnreadResult() bool {
+	return job.Phase == PhaseDone && job.AwaitsReader() || job.WasLeftUnread
+}
 
 // PlanMemoryBytes estimates how much memory the job's plan takes, in bytes.
 func (job *Job) PlanMemoryBytes() int64 { return job.planBytes }

@@ -75,6 +75,7 @@ func (job *Job) applyJobReopened(f *facts.JobReopened) error {
 	job.Failure = nil
 	job.IsResumable = false
 	job.IsReaderWaitOver = false
+	job.WasLeftUnread = false
 	job.RetriedAttemptsAtJobRetry = job.RetriedAttempts
 	job.WorkerCrashCount = 0
 

@@ -126,6 +126,7 @@ func (job *Job) toProto() *facts.Job {
 		HasReadingClients:       job.HasReadingClients,
 		ReadingClientsChangedAt: int64(job.ReadingClientsChangedAt),
 		IsReaderWaitOver:        job.IsReaderWaitOver,
+		WasLeftUnread:           job.WasLeftUnread,
 
 		FactCountAtDriverChange: job.FactCountAtDriverChange,
 		StreamInput:             job.StreamInput.toProto(),

@@ -139,6 +139,7 @@ func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
 		HasReadingClients:       m.HasReadingClients,
 		ReadingClientsChangedAt: model.Time(m.ReadingClientsChangedAt),
 		IsReaderWaitOver:        m.IsReaderWaitOver,
+		WasLeftUnread:           m.WasLeftUnread,
 
 		FactCountAtDriverChange: m.FactCountAtDriverChange,
 		StreamInput:             d.decodeStreamQueue(m.StreamInput),

@@ -3545,8 +3545,10 @@ type HasReadersSet struct {
 	HasReadingClients bool                   `protobuf:"varint,3,opt,name=has_reading_clients,json=hasReadingClients" json:"has_reading_clients,omitempty"`
 	// The ended job no longer waits for a reader: see JobSettings.awaits_reader.
 	EndsReaderWait bool `protobuf:"varint,4,opt,name=ends_reader_wait,json=endsReaderWait" json:"ends_reader_wait,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The wait has ended because the job's default retention has passed, although nobody has read its result.
+	WasLeftUnread bool `protobuf:"varint,5,opt,name=was_left_unread,json=wasLeftUnread" json:"was_left_unread,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HasReadersSet) Reset() {
@@ -3603,6 +3605,13 @@ func (x *HasReadersSet) GetHasReadingClients() bool {
 func (x *HasReadersSet) GetEndsReaderWait() bool {
 	if x != nil {
 		return x.EndsReaderWait
+	}
+	return false
+}
+
+func (x *HasReadersSet) GetWasLeftUnread() bool {
+	if x != nil {
+		return x.WasLeftUnread
 	}
 	return false
 }
@@ -3947,12 +3956,13 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\"!\n" +
 	"\vKeysDropped\x12\x12\n" +
-	"\x04jobs\x18\x01 \x03(\x04R\x04jobs\"\x8b\x01\n" +
+	"\x04jobs\x18\x01 \x03(\x04R\x04jobs\"\xb3\x01\n" +
 	"\rHasReadersSet\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12.\n" +
 	"\x13has_reading_clients\x18\x03 \x01(\bR\x11hasReadingClients\x12(\n" +
-	"\x10ends_reader_wait\x18\x04 \x01(\bR\x0eendsReaderWait\"2\n" +
+	"\x10ends_reader_wait\x18\x04 \x01(\bR\x0eendsReaderWait\x12&\n" +
+	"\x0fwas_left_unread\x18\x05 \x01(\bR\rwasLeftUnread\"2\n" +
 	"\fClockSkewSet\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x12\n" +
 	"\x04skew\x18\x02 \x01(\x12R\x04skewBBZ9github.com/millrace/millrace/internal/gen/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"

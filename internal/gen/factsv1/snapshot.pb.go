@@ -525,6 +525,7 @@ type Job struct {
 	HasReadingClients       bool  `protobuf:"varint,36,opt,name=has_reading_clients,json=hasReadingClients" json:"has_reading_clients,omitempty"`
 	ReadingClientsChangedAt int64 `protobuf:"varint,37,opt,name=reading_clients_changed_at,json=readingClientsChangedAt" json:"reading_clients_changed_at,omitempty"`
 	IsReaderWaitOver        bool  `protobuf:"varint,61,opt,name=is_reader_wait_over,json=isReaderWaitOver" json:"is_reader_wait_over,omitempty"`
+	WasLeftUnread           bool  `protobuf:"varint,76,opt,name=was_left_unread,json=wasLeftUnread" json:"was_left_unread,omitempty"`
 	// Streams.
 	FactCountAtDriverChange uint64       `protobuf:"varint,62,opt,name=fact_count_at_driver_change,json=factCountAtDriverChange" json:"fact_count_at_driver_change,omitempty"`
 	StreamInput             *StreamQueue `protobuf:"bytes,63,opt,name=stream_input,json=streamInput" json:"stream_input,omitempty"`
@@ -897,6 +898,13 @@ func (x *Job) GetReadingClientsChangedAt() int64 {
 func (x *Job) GetIsReaderWaitOver() bool {
 	if x != nil {
 		return x.IsReaderWaitOver
+	}
+	return false
+}
+
+func (x *Job) GetWasLeftUnread() bool {
+	if x != nil {
+		return x.WasLeftUnread
 	}
 	return false
 }
@@ -1633,7 +1641,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	" \x01(\tR\trequestId\"V\n" +
 	"\x11WorkerCertificate\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
-	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\xe0\x14\n" +
+	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\x88\x15\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12:\n" +
@@ -1685,7 +1693,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\rsuperseded_by\x18/ \x01(\x04R\fsupersededBy\x12.\n" +
 	"\x13has_reading_clients\x18$ \x01(\bR\x11hasReadingClients\x12;\n" +
 	"\x1areading_clients_changed_at\x18% \x01(\x03R\x17readingClientsChangedAt\x12-\n" +
-	"\x13is_reader_wait_over\x18= \x01(\bR\x10isReaderWaitOver\x12<\n" +
+	"\x13is_reader_wait_over\x18= \x01(\bR\x10isReaderWaitOver\x12&\n" +
+	"\x0fwas_left_unread\x18L \x01(\bR\rwasLeftUnread\x12<\n" +
 	"\x1bfact_count_at_driver_change\x18> \x01(\x04R\x17factCountAtDriverChange\x12A\n" +
 	"\fstream_input\x18? \x01(\v2\x1e.millrace.facts.v1.StreamQueueR\vstreamInput\x129\n" +
 	"\tproducers\x18@ \x03(\v2\x1b.millrace.facts.v1.ProducerR\tproducers\x12&\n" +

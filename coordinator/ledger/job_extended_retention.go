@@ -8,25 +8,29 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-// A job that can be retried is kept for RetriableJobRetention, because its finished calls may have been costly. After
-// its default expiry, such a job is overdue, and is kept only while memory and the store have spare capacity. The
-// longer retention therefore never blocks new jobs for long. It ends as soon as the job can't be retried any more.
+// A job is kept for ExtendedJobRetention if it can be retried, because its finished calls may have been costly, or if
+// nobody has read its result. After its default expiry, such a job is overdue, and is kept only while memory and the
+// store have spare capacity. The longer retention therefore never blocks new jobs for long.
+//
+// A stream's unconfirmed results are different, because their input may be gone, so that no job can compute them again.
+// For such a stream, ExtendedJobRetention is the default retention, and the stream is never overdue.
 
 // pastRetentionMemoryDivisor limits the memory of all overdue jobs to a quarter of MaxJobMemoryBytes. One user may fill
 // half of MaxJobMemoryBytes, so every user has room left for new jobs.
 const pastRetentionMemoryDivisor = 4
 
-// isKeptForRetry reports whether RetriableJobRetention applies to an ended job. A job's own retention has precedence,
-// and a job that a bookmark or a stream waits for doesn't expire at all.
-func isKeptForRetry(job *state.Job) bool {
+// hasExtendedRetention reports whether ExtendedJobRetention applies to an ended job. A job's own retention has
+// precedence, and a job that a bookmark or a stream waits for doesn't expire at all.
+func hasExtendedRetention(job *state.Job) bool {
 	hasOwnRule := job.Settings.Retention.AsDuration() > 0 || job.RetainsIncrementalDeadLetters() || job.IsStreamAwaitingRetry()
-	return job.CanBeRetried() && job.SupersededBy == 0 && !hasOwnRule
+	mayBeRetried := job.CanBeRetried() && job.SupersededBy == 0
+	return (mayBeRetried || job.HasUnreadResult()) && !hasOwnRule
 }
 
 // jobExpiresAt returns when an ended job will be forgotten, unless it is read again or is evicted.
 func (l *Ledger) jobExpiresAt(job *state.Job) model.Time {
-	if isKeptForRetry(job) {
-		return l.jobExpiryWithMinRetention(job, l.cfg.RetriableJobRetention)
+	if hasExtendedRetention(job) {
+		return l.jobExpiryWithMinRetention(job, l.cfg.ExtendedJobRetention)
 	}
 	return l.defaultJobExpiry(job)
 }

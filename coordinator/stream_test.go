@@ -410,6 +410,59 @@ func TestStreamQueues_WaitWhenFullAndSayWhy(t *testing.T) {
 	})
 }
 
+func TestStreamResults_StayForSevenDaysUnlessConfirmed(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		d := w.attachStreamWorker("w1").startStream(takesAppends)
+		d.commit("x\n")
+		d.checkpoint(0, true)
+		wantRetention := func(want time.Duration) {
+			t.Helper()
+			job := must.Get(w.client.Get(w.ctx, d.id))
+			if got := job.GetExpires().AsTime().Sub(job.GetEnded().AsTime()); got != want {
+				t.Errorf("the job is kept for %v, want %v", got, want)
+			}
+		}
+
+		chunks, _, err := w.readCommitChunks(d.id, nil)
+		must.OK(t, err)
+		wantRetention(7 * 24 * time.Hour)
+		must.OK(t, w.client.ConfirmUpTo(w.ctx, d.id, chunks[len(chunks)-1].GetResumeToken()))
+		wantRetention(time.Hour)
+
+		time.Sleep(61 * time.Minute)
+		_, err = w.client.Get(w.ctx, d.id)
+		w.wantError("a stream without results, after its default retention", err, api.NotFound)
+	})
+}
+
+func TestStreamDriver_ThatKeepsCrashingWorkersFailsAndSaysWhere(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		restart := func(crashes uint32) *fakeWorker {
+			f := w.openSession()
+			f.handshake(&workpb.Attach{
+				ProtocolVersion: protocol.Version, Worker: "w1", Session: 1, Slots: 2, MemoryBytes: 1 << 30,
+				Processors:  append(protocol.SupportedPlanVersions(), "command:*"),
+				Incarnation: uint64(crashes) + 1, SupervisorId: 7, LastCrash: &workpb.Crash{Count: crashes},
+			})
+			f.sendCredit(2)
+			return f
+		}
+		d := restart(0).startStream(takesAppends)
+		must.OK(t, must.Get(w.client.Producer(w.ctx, d.id, "p")).Append(w.ctx, []byte("a\npoison\n"), 1))
+		d.checkpoint(len("a\n"), false)
+
+		for crashes := range uint32(3) {
+			restart(crashes + 1).nextGrant()
+		}
+		restart(4)
+		synctest.Wait()
+		failure := must.Get(w.client.Get(w.ctx, d.id)).GetFailure()
+		if !note.StreamStoppedAt.Caused(failure) || !strings.Contains(failure.GetMessage(), "byte 2 of its appended input (the other 7 bytes") {
+			t.Errorf("the failure is %v", failure)
+		}
+	})
+}
+
 func TestStreamDriver_NeitherCommitsNorCheckpointsOnceReplaced(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		frozen := w.attachStreamWorker("w1").startStream(followsFile)

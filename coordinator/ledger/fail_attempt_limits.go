@@ -48,7 +48,9 @@ func (l *Ledger) attemptLimitFor(batch *batch) attemptLimit {
 	stageLimit := stage.attemptsPerBatch()
 	batchLimit := max(stageLimit, batch.attemptsInheritedFromParent+min(stageLimit, freshAttemptsPerSplitPart))
 	startsStream := stage.role == rolePlanStream && !stage.job.PlanOnly
+	runsStream := stage.role == roleStream && batch.processesRecords()
 	hasDefaultLimit := stage.job.Settings.MaxAttempts == 0
+	exceedsWholeWorker := batch.lastErr.class == model.ClassKilledMemory && batch.slotPolicy == slotPolicyAllSlots
 
 	switch {
 	case stage.job.isMovingOutputIntoPlace():
@@ -63,8 +65,8 @@ func (l *Ledger) attemptLimitFor(batch *batch) attemptLimit {
 	case hasDefaultLimit && startsStream && batch.lastErr.class == model.ClassUnavailable:
 		// The stream can't start because its output is unavailable. Keep trying until the outage ends.
 		return attemptLimit{maxAttempts: unlimitedAttempts}
-	case hasDefaultLimit && stage.role == roleStream && batch.processesRecords():
-		// A running stream must survive an outage too.
+	case hasDefaultLimit && runsStream && !exceedsWholeWorker:
+		// A running stream must survive an outage too. However, waiting doesn't cure a lack of memory.
 		return attemptLimit{maxAttempts: unlimitedAttempts}
 	}
 	return attemptLimit{maxAttempts: batchLimit}

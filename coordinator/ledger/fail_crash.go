@@ -38,8 +38,11 @@ func (l *Ledger) isolateCrashedBatch(lease *lease, took time.Duration) {
 	l.logFact(&facts.RangeCrashed{Kind: batch.kind, Range: batch.inputRange().Proto(), WasIsolated: lease.hasWorkerToItself})
 
 	batch.needsCrashIsolation = true
-	batch.consecutiveLosses = 0
 	batch.crashCount++
+	// A driver that exhausts its worker's memory is sometimes reported as crashed, and sometimes falls silent first.
+	if !batch.isStreamDriver() {
+		batch.consecutiveLosses = 0
+	}
 	if lease.hasWorkerToItself {
 		l.recordFailureBlame(batch, lease.worker, attemptError{class: model.ClassCrashed})
 	}
@@ -56,7 +59,7 @@ func (l *Ledger) isolateCrashedBatch(lease *lease, took time.Duration) {
 		what = "stage " + model.StageLabel(job.Plan, stage.index)
 	}
 	times := fmt.Sprint(job.WorkerCrashCount)
-	l.failJobWithNote(batch, note.WorkerCrashed.New("stage", what, "times", times, "crash", formatCrash(lease.worker)))
+	l.failJobForKillingWorkers(batch, note.WorkerCrashed.New("stage", what, "times", times, "crash", formatCrash(lease.worker)))
 }
 
 // formatCrash describes a worker's last crash.

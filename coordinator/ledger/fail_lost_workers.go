@@ -15,6 +15,25 @@ import (
 // A lost machine is normally not the fault of its batches, so it costs them no attempt. However, a batch may be what
 // takes its workers down. It therefore runs alone after lossesBeforeIsolation losses in a row, and is given up after
 // Config.MaxConsecutiveLosses.
+//
+// Each checkpoint of a stream begins a new batch, so only the losses since the last checkpoint count against a stream.
+// For that reason, a restarted driver postpones its checkpoint until it has made progress; see package stream.
+
+// failJobForKillingWorkers fails a job whose batch keeps taking its workers down. For a stream, the failure also says
+// where the stream has stopped, because its batch identifies no input.
+func (l *Ledger) failJobForKillingWorkers(batch *batch, cause *pb.Note) {
+	if !batch.isStreamDriver() {
+		l.failJobWithNote(batch, cause)
+		return
+	}
+
+	input := note.FormatCount(batch.stage.durable.Counters.GetRecordsIn(), "record")
+	if job := batch.stage.job; job.Settings.TakesAppends {
+		input = fmt.Sprintf("byte %d of its appended input (the other %d bytes are kept)", job.StreamInput.Start, job.StreamInput.Len())
+	}
+	position := note.StreamStoppedAt.New("input", input)
+	l.failJobWithReason(batch, cause.Text+"; "+position.Text, cause, position)
+}
 
 // failRepeatedlyLostItem treats an invocation or a call that keeps losing its worker as if it had failed.
 func (l *Ledger) failRepeatedlyLostItem(batch *batch) {

@@ -120,7 +120,7 @@ func (l *Ledger) failJobForCause(batch *batch, cause verdict.JobFailureCause) {
 	case verdict.CauseOnlyAttemptInterrupted:
 		l.failJobWithReason(batch, strings.TrimSuffix(reasonRerunForbidden+": "+batch.lastErr.reason, ": "))
 	case verdict.CauseTooManyWorkersLost:
-		l.failJobWithNote(batch, note.BatchFailed.New("reason", formatLostBatchReason(batch)))
+		l.failJobForKillingWorkers(batch, note.BatchFailed.New("reason", formatLostBatchReason(batch)))
 	case verdict.CauseDiskFull:
 		l.failJobForFullDisk(batch, reasonRerunForbidden)
 	case verdict.CauseTooManyBadRecords:

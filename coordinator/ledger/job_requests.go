@@ -80,6 +80,9 @@ func (l *Ledger) handleJobPaused(e JobPaused) ResponseCode {
 		return ResponseJobEnded
 	}
 	l.logFact(&facts.PauseSet{Job: uint64(e.Job), Paused: e.Paused, At: int64(l.now)})
+	if driver := job.oldestOpenStage().driverLease(); driver != nil && e.Paused {
+		l.recallLease(driver, "the job is paused") // a running driver then writes its checkpoint early
+	}
 	job.history.ResetMeanDelay()
 	l.requeueJob(job)
 	l.notifyJobChanged(e.Job)

@@ -10,7 +10,8 @@ import (
 
 // A busy worker may have leases queued behind its running ones. To recall such a lease is to ask the worker to return
 // it, so that its batch can run elsewhere. Only the worker knows whether the lease has started, so a recall is a
-// request: the lease stays active until the worker reports that it has returned it.
+// request: the lease stays active until the worker reports that it has returned it. A lease that has started
+// runs to its end, but a stream's driver brings that end forward.
 
 // recallIntervalPerLease scales the time between two searches with the number of leases, or of workers if that is
 // larger, so that searching takes a bounded fraction of the time.

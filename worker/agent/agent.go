@@ -266,6 +266,8 @@ func (a *Agent) executeOrder(order session.Order) {
 		a.queueHeartbeat(order)
 	case session.StartLease:
 		a.startAttempt(order.Lease)
+	case session.HurryLease:
+		a.hurryAttempt(order)
 	case session.KillLease:
 		a.cancelAttempt(order)
 	case session.DiscardOutput:

@@ -39,6 +39,13 @@ func (a *Agent) startAttempt(lease session.Lease) {
 	a.slotQueue <- active
 }
 
+// hurryAttempt asks an attempt to finish soon, unless it has just ended.
+func (a *Agent) hurryAttempt(order session.HurryLease) {
+	if active := a.attemptsByFence[order.Fence]; active != nil {
+		active.progress.IsRecalled.Store(true)
+	}
+}
+
 // cancelAttempt cancels an attempt. The attempt still reports its outcome.
 func (a *Agent) cancelAttempt(order session.KillLease) {
 	active := a.attemptsByFence[order.Fence]

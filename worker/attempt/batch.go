@@ -63,7 +63,7 @@ func (b *batchRun) initStepAttempt(files *uploads.JobFiles, reads []processor.Up
 		// What the steps may use.
 		Threads: slots, LeasedGPUs: resources.GPUSet(lease.GetGpuMask()), TempDir: b.ensureTempDir,
 		UpstreamInputs: reads, ProgramWorkDir: files.FetchWorkDirFiles, PythonModuleRoot: files.FetchPythonModules,
-		Shutdown:    progress.Shutdown,
+		Shutdown: progress.Shutdown, IsRecalled: progress.IsRecalled.Load,
 		MemoryBytes: r.usableMemoryBytes(job) * int64(slots) / int64(r.Slots),
 
 		// How they report progress and results.

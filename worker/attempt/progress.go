@@ -28,6 +28,8 @@ type ProgressTracker struct {
 	RequestImmediateReport func()
 	// Shutdown tells the steps whether the worker is shutting down.
 	Shutdown processor.ShutdownSignals
+	// IsRecalled tells the steps that the coordinator wants the lease back.
+	IsRecalled atomic.Bool
 
 	recordsRead, bytesRead            atomic.Int64
 	sinkRecords, sinkBytes, sinkFiles atomic.Int64 // results that a stream delivered to its sink

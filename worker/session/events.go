@@ -125,6 +125,10 @@ type KillLease struct {
 	IsDrainTimeout bool
 }
 
+// HurryLease asks a running lease to finish soon, because the coordinator wants it back. Only a lease that chooses its
+// own end, such as that of a stream's driver, can comply.
+type HurryLease struct{ Fence Fence }
+
 // DiscardOutput deletes the output, if any, of an outcome that the coordinator refused.
 type DiscardOutput struct{ Outcome Outcome }
 
@@ -142,6 +146,7 @@ func (OpenConnection) isOrder()         {}
 func (SendRequest) isOrder()            {}
 func (SendHeartbeat) isOrder()          {}
 func (StartLease) isOrder()             {}
+func (HurryLease) isOrder()             {}
 func (KillLease) isOrder()              {}
 func (DiscardOutput) isOrder()          {}
 func (ExitAfterDrain) isOrder()         {}

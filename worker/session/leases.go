@@ -173,7 +173,9 @@ func (m *Machine) handleRevoke(r Revocation) {
 	case e == nil || e.phase == leaseFinished:
 	case e.phase == leaseWaiting:
 		m.returnUnstartedLease(e)
-	case !r.OnlyIfQueued:
+	case r.OnlyIfQueued:
+		m.emitOrder(HurryLease{Fence: r.Fence})
+	default:
 		m.killLease(e, killedByRevocation)
 	}
 }

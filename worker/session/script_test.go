@@ -170,6 +170,8 @@ func formatOrder(e Order) string {
 		return fmt.Sprintf("heartbeat %d: %d", e.Session, e.Sequence)
 	case StartLease:
 		return "start " + formatFence(e.Lease.Fence)
+	case HurryLease:
+		return "hurry " + formatFence(e.Fence)
 	case KillLease:
 		if e.IsDrainTimeout {
 			return "kill, since the worker leaves, " + formatFence(e.Fence)

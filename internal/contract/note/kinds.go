@@ -347,8 +347,8 @@ var (
 	StreamInputFull = defineKind("stream_input_full", Notice,
 		"the stream takes no more input for now, because $reason")
 	StreamResultsFull = defineKind("stream_results_full", Notice,
-		"the stream is waiting, because $size of its results are unconfirmed: read them with millrace result, or with ReadResult and "+
-			"ConfirmResult. If nobody needs them, let the last step return nothing")
+		"the stream is waiting, because $size of its results are unconfirmed: read and delete them with millrace result --confirm, or with "+
+			"ReadResult and ConfirmResult. If nobody needs them, let the last step return nothing")
 	StreamEarlierResults = defineKind("stream_earlier_results", Warning,
 		"this stream continues after job $job, which has results that nobody has confirmed: read them with millrace result $job")
 	StreamSharedCSV = defineKind("stream_shared_csv", Warning,
@@ -641,6 +641,11 @@ var (
 	NoEligibleWorker      = defineKind("no_eligible_worker", Error, "no eligible worker can run it: $reasons")
 	WorkerCrashed         = defineKind("worker_crashed", Error,
 		"$stage crashed a worker $times times while it ran there alone; the last time, $crash")
+	StreamStoppedAt = defineKind("stream_stopped_at", Error,
+		"the stream stopped at its last checkpoint, after $input, and a later record may need too much memory or crash a step")
+	StreamOutputTooLarge = defineKind("stream_output_too_large", Error,
+		"the output for $input exceeds $size, which is more than a stream can hold in memory until it commits: "+
+			"check that no step writes without end; give the job more memory or fewer slots; or $advice")
 	ProgramExited = defineKind("program_exited", Error, "$program exited with status $status")
 	BadRecord     = defineKind("bad_record", Error,
 		"a bad record$place: $reason; $1 sends up to N bad records to the dead letters and finishes the rest", setMaxBad)

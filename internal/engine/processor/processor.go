@@ -349,6 +349,12 @@ type Attempt struct {
 	// Shutdown detects that the worker is shutting down. A step must check it before it blames a failure on a
 	// program or a Python function.
 	Shutdown ShutdownSignals
+	// IsRecalled reports whether the coordinator wants the lease back, so that a stream should write its checkpoint soon.
+	// It may be nil.
+	IsRecalled func() bool
+	// ReportSpilledOutput reports the size of the output that a step holds on disk until a call has succeeded. A stream
+	// cancels the step if that is too much. It is safe for concurrent use, and may be nil.
+	ReportSpilledOutput func(bytes int64)
 	// SetProgressSource registers a function that returns the fraction of the step's work that is done, or 0 if that is
 	// unknown. Passing nil unregisters the function. SetProgressSource may be nil.
 	SetProgressSource func(fractionDone func() float64)

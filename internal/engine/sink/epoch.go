@@ -44,7 +44,11 @@ func (r *EpochResults) WriteRecords(batch arrow.RecordBatch) error {
 // MoveFrom appends the content of other to r, and leaves other empty.
 func (r *EpochResults) MoveFrom(other *EpochResults) {
 	r.Records = append(r.Records, other.Records...)
-	r.Text = append(r.Text, other.Text...)
+	if len(r.Text) == 0 {
+		r.Text = other.Text // without a copy, which would double the memory
+	} else {
+		r.Text = append(r.Text, other.Text...)
+	}
 	*other = EpochResults{}
 }
 
@@ -67,11 +71,17 @@ func (r *EpochResults) RecordCount() (records int64) {
 // SizeBytes estimates the size in bytes.
 func (r *EpochResults) SizeBytes() (bytes int64) {
 	for _, batch := range r.Records {
-		for _, column := range batch.Columns() {
-			bytes += int64(column.Data().SizeInBytes())
-		}
+		bytes += BatchSizeBytes(batch)
 	}
 	return bytes + int64(len(r.Text))
+}
+
+// BatchSizeBytes returns the size of a batch's buffers.
+func BatchSizeBytes(batch arrow.RecordBatch) (bytes int64) {
+	for _, column := range batch.Columns() {
+		bytes += int64(column.Data().SizeInBytes())
+	}
+	return bytes
 }
 
 // IsEmpty reports whether there are no results.

@@ -179,9 +179,7 @@ func durationOr(specified *durationpb.Duration, defaultValue time.Duration) time
 
 // startReading starts a goroutine that reads the input into the buffer, from the driver's positions.
 func (d *driver) startReading(input sources.Source) {
-	if isDistributed(d.plan) {
-		d.pool.dialect = d.dialect
-	}
+	d.pool.dialect = d.dialect
 	// With a dialect, the buffer can find the ends of records, and so cut small or exactly sized bundles.
 	if isDistributed(d.plan) || d.statefulFunc != nil || d.batching.IsExplicit() {
 		d.inputBuffer.Dialect = d.dialect

@@ -17,6 +17,10 @@ import (
 const (
 	// firstEpochGracePeriod is the extra time that a lease gets to finish its first epoch.
 	firstEpochGracePeriod = time.Second
+	// restartGracePeriod replaces firstEpochGracePeriod if an earlier attempt at the lease has failed. A checkpoint tells
+	// the ledger that the stream is healthy, and resets its count of lost workers. If a record takes its worker down,
+	// then a checkpoint that is written while that record runs would let the stream kill workers forever.
+	restartGracePeriod = 5 * time.Minute
 	// maxCommitDelay limits how long a finished bundle waits for later bundles, so that they can share one commit.
 	maxCommitDelay = 100 * time.Millisecond
 	// stopGracePeriod is how long running bundles may take to finish after a stop was requested.
@@ -46,6 +50,9 @@ func (l *leasedDriver) followInput() (leaseOutcome, error) {
 		l.rescaleAndReport(now)
 
 		// End the lease if there is a reason to.
+		if l.isRecalled() && l.leaseEndsAt.After(now.Add(stopGracePeriod)) {
+			l.leaseEndsAt = now.Add(stopGracePeriod)
+		}
 		if l.isStopRequested() && !l.isStopping() {
 			l.enqueueLastBatch(now)
 			l.stopDeadline = now.Add(stopGracePeriod)
@@ -128,8 +135,22 @@ func (l *leasedDriver) isCheckpointDue(now time.Time) bool {
 		// running bundles finish first; see refreshTablesIfDue.
 		return false
 	default:
-		return l.hasAppliedBundle || now.Sub(l.leaseEndsAt) >= firstEpochGracePeriod
+		return l.hasAppliedBundle || now.Sub(l.leaseEndsAt) >= l.gracePeriod()
 	}
+}
+
+// gracePeriod returns how long the lease is extended while its first bundle is still running.
+func (l *leasedDriver) gracePeriod() time.Duration {
+	mayKillWorkerAgain := l.attempt.AttemptNumber > 1 && l.pool.queue.IsRunningLocally()
+	if mayKillWorkerAgain && !l.isWaitingOnOutage() && !l.isRecalled() {
+		return restartGracePeriod
+	}
+	return firstEpochGracePeriod
+}
+
+// isRecalled reports whether the coordinator waits for the lease's checkpoint, because the job is paused.
+func (l *leasedDriver) isRecalled() bool {
+	return l.attempt.IsRecalled != nil && l.attempt.IsRecalled()
 }
 
 // waitForWork blocks until a record arrives, a bundle finishes, a stop is requested, or the earliest non-zero time in

@@ -53,13 +53,14 @@ type executorPool struct {
 	cancel     context.CancelFunc
 	goroutines sync.WaitGroup
 
-	queue              *queue.Queue[*queueTask]
-	executorsByID      map[queue.ExecutorID]executor
-	onBundleTimed      func(bytes int64, took time.Duration) // called with the first result of each bundle
-	hasFailedBundle    bool                                  // a bundle has failed, so later bundles need not run
-	holdsFailedRecords bool                                  // failed records are held for a later retry; see callFailurePolicy
-	dialect            *textreader.Dialect                   // the dialect of the bundles' text
-	lastHeldError      string                                // the error of the most recently held record
+	queue                 *queue.Queue[*queueTask]
+	executorsByID         map[queue.ExecutorID]executor
+	onBundleTimed         func(bytes int64, took time.Duration) // called with the first result of each bundle
+	hasFailedBundle       bool                                  // a bundle has failed, so later bundles need not run
+	holdsFailedRecords    bool                                  // failed records are held for a later retry; see callFailurePolicy
+	skipsOversizedRecords bool                                  // a record with too much output is dead-lettered; see handleOversizedBundle
+	dialect               *textreader.Dialect                   // the dialect of the bundles' text
+	lastHeldError         string                                // the error of the most recently held record
 
 	lock         sync.Mutex
 	postedEvents []func()
@@ -142,6 +143,11 @@ func (p *executorPool) handleBundleResult(executorID queue.ExecutorID, entryID q
 	entry := p.queue.RecordResult(executorID, entryID, result.output.SizeBytes())
 	if entry == nil { // the result is no longer needed, for example because another run was faster
 		result.output.Release()
+		return
+	}
+
+	if needsSmallerBundle(err) {
+		p.handleOversizedBundle(entry, err)
 		return
 	}
 

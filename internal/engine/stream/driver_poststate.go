@@ -47,7 +47,7 @@ func (l *leasedDriver) runPostStateSteps(
 	steps []*workpb.Step, prepared []chain.PreparedStep, batches processor.Records, to *sink.EpochResults,
 ) error {
 	if l.isDryRun || !mayRetryDuringOutage(steps, l.job.GetSpec()) {
-		return l.runChain(l.ctx, l.attempt, prepared, batches, to)
+		return l.runChainOnDriver(l.ctx, l.attempt, prepared, batches, to)
 	}
 
 	// Run the leading SQL steps only once, and collect the rows in memory so that any range of them can run again.
@@ -55,7 +55,7 @@ func (l *leasedDriver) runPostStateSteps(
 	var rows sink.EpochResults
 	defer rows.Release()
 	if sqlStepCount > 0 {
-		if err := l.runChain(l.ctx, l.attempt, prepared[:sqlStepCount], batches, &rows); err != nil {
+		if err := l.runChainOnDriver(l.ctx, l.attempt, prepared[:sqlStepCount], batches, &rows); err != nil {
 			return err
 		}
 		batches = iterateBatches(nil)
@@ -233,7 +233,7 @@ func (p *postStateRunner) runSteps(r *rowRange, tracker *callTracker, rows []arr
 	defer run.output.Release()
 	run.attempt.AddToCounter = p.attempt.AddToCounter
 	run.attempt.EmitNote = p.attempt.EmitNote
-	if err := p.runChain(run.ctx, run.attempt, p.steps, iterateBatches(rows), &run.output); err != nil {
+	if err := p.runChainOnDriver(run.ctx, run.attempt, p.steps, iterateBatches(rows), &run.output); err != nil {
 		return err
 	}
 	r.output.MoveFrom(&run.output)

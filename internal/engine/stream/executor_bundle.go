@@ -74,11 +74,12 @@ var errExecutorLost = errors.New("a worker slot that processed records for this 
 
 // statelessSteps holds the steps that run over bundles, on one slot.
 type statelessSteps struct {
-	plan           *workpb.StreamStep
-	job            *workpb.JobContext
-	inputTemplate  processor.Input // describes the input to the steps; its Parts are left empty
-	dialect        *textreader.Dialect
-	evolvedColumns []*workpb.Column // the input's columns, if they have changed since the original plan
+	plan              *workpb.StreamStep
+	job               *workpb.JobContext
+	inputTemplate     processor.Input // describes the input to the steps; its Parts are left empty
+	dialect           *textreader.Dialect
+	evolvedColumns    []*workpb.Column // the input's columns, if they have changed since the original plan
+	workerMemoryBytes int64            // see Deps.MemoryBytes
 
 	rowSteps, partialAggSteps []chain.PreparedStep
 	eventTimeSteps            []chain.PreparedStep // the query that reads event times, if any; see runRowSteps
@@ -115,9 +116,11 @@ func (st *statelessSteps) close() error {
 // runBundle runs the steps over a bundle. Counts and bad records are stored in the result instead of being reported
 // directly, because a bundle may run several times and only one result is used. After an error, the output is empty.
 func (st *statelessSteps) runBundle(ctx context.Context, a *processor.Attempt, b *bundle) (*bundleResult, error) {
+	ctx, a, budget := st.bundleOutputLimits(a, b).begin(ctx, a)
 	run := st.newBundleRun(ctx, a, b)
+	run.outputBudget = budget
 	began := time.Now()
-	err := chain.CatchPanic(run.processBundle)
+	err := budget.end(chain.CatchPanic(run.processBundle))
 	if err != nil {
 		run.output.Release()
 	}
@@ -138,6 +141,8 @@ type bundleRun struct {
 	ctx     context.Context
 	attempt *processor.Attempt // an Attempt whose reports are stored in the result
 	lock    sync.Mutex         // guards the result, because a chain's steps report concurrently
+
+	outputBudget *outputBudget // shared with the runs over parts of the bundle
 
 	processedBytes     int64         // the bytes of the bundle that are processed
 	processStartupTime time.Duration // the time spent on starting processes

@@ -45,7 +45,7 @@ func (r *bundleRun) runRowSteps(a *processor.Attempt, chunks []sources.Chunk, to
 		a.ReportRead = func(int64, int64) {} // these records are not the job's input
 	}
 
-	if err := chain.Run(r.ctx, a, r.rowSteps[stepsBefore:], in, to); err != nil || r.stoppedAtFailedCall() {
+	if err := chain.Run(r.ctx, a, r.rowSteps[stepsBefore:], in, r.outputBudget.limit(to)); err != nil || r.stoppedAtFailedCall() {
 		return err
 	}
 	return r.runEventTimeQuery(chunks[0].Fragment, in)
@@ -90,7 +90,7 @@ func (r *bundleRun) silentAttempt() *processor.Attempt {
 func (r *bundleRun) runEventTimeQuery(fragment string, in processor.Input) error {
 	var times sink.EpochResults
 	defer times.Release()
-	err := chain.Run(r.ctx, r.silentAttempt(), r.eventTimeSteps, in, &times)
+	err := chain.Run(r.ctx, r.silentAttempt(), r.eventTimeSteps, in, r.outputBudget.limit(&times))
 	for _, batch := range times.Records {
 		r.recordMaxEventTime(fragment, batch.Column(0))
 	}
@@ -130,7 +130,7 @@ func (r *bundleRun) recordMaxEventTime(fragment string, column arrow.Array) {
 func (r *bundleRun) runStepsBeforeEventTime(
 	a *processor.Attempt, steps []chain.PreparedStep, in processor.Input, to *sink.EpochResults,
 ) error {
-	if err := chain.Run(r.ctx, a, steps, in, to); err != nil || r.stoppedAtFailedCall() {
+	if err := chain.Run(r.ctx, a, steps, in, r.outputBudget.limit(to)); err != nil || r.stoppedAtFailedCall() {
 		return err
 	}
 	r.lock.Lock()

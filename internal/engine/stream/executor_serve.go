@@ -82,7 +82,7 @@ func (s *streamStep) runExecutorLease(ctx context.Context, a *processor.Attempt)
 
 func (s *streamStep) newExecutorServer(gpus resources.GPUSet) (*executorServer, error) {
 	server := &executorServer{
-		statelessSteps: statelessSteps{plan: s.plan, job: s.job}, streamStep: s, gpus: gpus,
+		statelessSteps: statelessSteps{plan: s.plan, job: s.job, workerMemoryBytes: s.deps.MemoryBytes}, streamStep: s, gpus: gpus,
 		lookupTables: &lookupTables{deps: s.deps, references: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
 	}
 	if err := server.open(s.stepFactory(server.lookupTables)); err != nil {

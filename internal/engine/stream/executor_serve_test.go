@@ -39,6 +39,7 @@ type executorFixture struct {
 	fails     func(record, call int) bool // may be nil
 	wrap      func(net.Conn) net.Conn     // wraps an executor's connection; may be nil
 	draining  chan struct{}
+	onCall    func(ctx context.Context, record int, emit func(string)) // may be nil
 
 	calls                  [fixtureRecords]atomic.Int64
 	made, leases, permits  atomic.Int64
@@ -80,10 +81,13 @@ func (r *executorFixture) Commit(_ context.Context, results *sink.EpochResults, 
 // makeStep returns the fixture's Go function as the step, whichever step the plan asks for.
 func (r *executorFixture) makeStep(*workpb.Step) (processor.Step, error) {
 	r.made.Add(1)
-	functions, err := function.NewRegistry(function.Map("f", func(_ context.Context, line string, emit func(string)) error {
+	functions, err := function.NewRegistry(function.Map("f", func(ctx context.Context, line string, emit func(string)) error {
 		n, _ := strconv.Atoi(line)
 		if call := r.calls[n].Add(1); r.fails != nil && r.fails(n, int(call)) {
 			return errors.New("refused")
+		}
+		if r.onCall != nil {
+			r.onCall(ctx, n, emit)
 		}
 		time.Sleep(time.Second)
 		emit(line)

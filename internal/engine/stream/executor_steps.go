@@ -87,7 +87,12 @@ func (r *bundleRun) tryRunChunks(chunks []sources.Chunk) error {
 	subRun := r.newBundleRun(tracker.attachToContext(r.ctx), r.attempt, r.bundle)
 	subRun.attempt.AddToCounter = r.attempt.AddToCounter
 	subRun.attempt.EmitNote = r.attempt.EmitNote
+	subRun.outputBudget = r.outputBudget
+	heldBytes := r.outputBudget.usedBytes
 	err := subRun.runSteps(chunks)
+	if err != nil { // the output is dropped
+		r.outputBudget.shrinkTo(heldBytes)
+	}
 	r.succeededSteps |= tracker.succeededSteps
 	r.processStartupTime += tracker.processStartupTime
 
@@ -241,7 +246,7 @@ func (r *bundleRun) runSteps(chunks []sources.Chunk) error {
 		if err := r.countNullTimeRows(); err != nil {
 			return err
 		}
-	} else if err := chain.Run(r.ctx, r.attempt, r.rowSteps, r.chunksAsInput(chunks), &r.output); err != nil {
+	} else if err := chain.Run(r.ctx, r.attempt, r.rowSteps, r.chunksAsInput(chunks), r.outputBudget.limit(&r.output)); err != nil {
 		return err
 	}
 	if len(r.partialAggSteps) == 0 {
@@ -251,7 +256,7 @@ func (r *bundleRun) runSteps(chunks []sources.Chunk) error {
 	rows := r.output
 	defer rows.Release()
 	r.output = sink.EpochResults{}
-	if err := r.runChain(r.ctx, r.attempt, r.partialAggSteps, iterateBatches(rows.Records), &r.output); err != nil {
+	if err := r.runChain(r.ctx, r.attempt, r.partialAggSteps, iterateBatches(rows.Records), r.outputBudget.limit(&r.output)); err != nil {
 		return err
 	}
 	if hasHoppingWindows(r.plan) {
@@ -308,7 +313,7 @@ func (r *bundleRun) tryRunFragmentsTogether(fragments [][]sources.Chunk) (succee
 	var output sink.EpochResults
 	defer output.Release()
 	in := r.chunksAsInput(slices.Concat(fragments...))
-	if err := chain.Run(r.ctx, r.attempt, r.rowSteps, in, &output); err != nil || output.RecordCount() != total {
+	if err := chain.Run(r.ctx, r.attempt, r.rowSteps, in, r.outputBudget.limit(&output)); err != nil || output.RecordCount() != total {
 		return false, err
 	}
 

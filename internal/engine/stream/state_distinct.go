@@ -164,6 +164,7 @@ func (l *leasedDriver) runIsolatingBadRows(
 	}
 
 	failure, mayBeBadRow := asRecordFailure(err, l.attempt.AttemptNumber > 1)
+	mayBeBadRow = mayBeBadRow && asOversizedOutput(err) == nil // halves would be collected in the same place
 	if !mayBeBadRow || !l.attempt.MaySkipBadRecords || l.ctx.Err() != nil {
 		return err
 	}

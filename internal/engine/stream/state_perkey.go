@@ -179,7 +179,7 @@ func (l *leasedDriver) callStatefulFunc(rows []arrow.RecordBatch) error {
 	a.MaySkipBadRecords = a.MaySkipBadRecords && l.job.GetSpec().GetLimits().GetMaxBad() != nil
 	var output sink.EpochResults
 	defer output.Release()
-	if err := l.runChain(l.ctx, &a, f.steps[:1], iterateBatches(rows), &output); err != nil {
+	if err := l.runChainOnDriver(l.ctx, &a, f.steps[:1], iterateBatches(rows), &output); err != nil {
 		return err
 	}
 	if len(f.steps) == 1 {

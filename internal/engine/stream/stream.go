@@ -236,6 +236,9 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 
 	d.stopRequested = s.deps.StopRequested
 	d.store = s.deps.Store
+	d.workerMemoryBytes = s.deps.MemoryBytes
+	d.pool.queue.MaxResultBytes = d.maxQueuedResultBytes(a)
+	d.pool.skipsOversizedRecords = s.job.GetSpec().GetLimits().GetMaxBad() != nil
 	d.readsPipe = s.deps.ReadsPipe
 	d.startedInFirstLease = a.StartPosition == 0
 	if s.deps.DryRun {

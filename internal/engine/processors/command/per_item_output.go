@@ -53,6 +53,9 @@ func (o *invocationOutput) Write(p []byte) (int, error) {
 	}
 	n, err := o.spillFile.WriteAt(p, o.spilledBytes)
 	o.spilledBytes += int64(n)
+	if report := o.attempt.ReportSpilledOutput; report != nil {
+		report(o.spilledBytes)
+	}
 	return n, err
 }
 

@@ -113,7 +113,7 @@ func (p *process) registerRequest(attempt *processor.Attempt) *callResponse {
 		requestID: p.lastRequestID,
 		done:      make(chan struct{}),
 		abandoned: make(chan struct{}),
-		results:   resultBuffer{tempDir: attempt.TempDir},
+		results:   resultBuffer{tempDir: attempt.TempDir, reportSpilled: attempt.ReportSpilledOutput},
 	}
 	resp.overlappedAtStart = len(p.pendingResponses) > 0 || p.isRetired.Load()
 	p.pendingResponses[resp.requestID] = resp

@@ -79,8 +79,9 @@ func createSpillFile(tempDir func() (string, error)) (*os.File, error) {
 // Anything beyond spillThresholdBytes goes to a file.
 type resultBuffer struct {
 	tempDir           func() (string, error)
-	argumentSchema    *arrow.Schema // the schema of the request's records; nil for lines
-	maskedColumns     []string      // the input columns passed as masked numpy arrays
+	reportSpilled     func(bytes int64) // see Attempt.ReportSpilledOutput
+	argumentSchema    *arrow.Schema     // the schema of the request's records; nil for lines
+	maskedColumns     []string          // the input columns passed as masked numpy arrays
 	inMemoryChunks    [][]byte
 	spillFile         *os.File
 	spilledChunkSizes []int // the size of each chunk in the file
@@ -95,6 +96,9 @@ func (b *resultBuffer) addChunk(chunk []byte) {
 	if b.totalBytes <= spillThresholdBytes {
 		b.inMemoryChunks = append(b.inMemoryChunks, chunk)
 		return
+	}
+	if b.reportSpilled != nil {
+		b.reportSpilled(b.totalBytes)
 	}
 	if b.spillFile == nil && b.err == nil {
 		b.spillFile, b.err = createSpillFile(b.tempDir)

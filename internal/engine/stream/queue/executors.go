@@ -54,9 +54,11 @@ func (q *Queue[T]) SlotCount() int {
 }
 
 // IsDrained reports whether the queue is empty, and nothing runs on the driver's slot.
-func (q *Queue[T]) IsDrained() bool {
-	isBusyLocal := func(x *executor[T]) bool { return x.isLocal && len(x.inFlight) > 0 }
-	return len(q.entries) == 0 && !slices.ContainsFunc(q.executors, isBusyLocal)
+func (q *Queue[T]) IsDrained() bool { return len(q.entries) == 0 && !q.IsRunningLocally() }
+
+// IsRunningLocally reports whether a bundle runs on the driver's slot.
+func (q *Queue[T]) IsRunningLocally() bool {
+	return slices.ContainsFunc(q.executors, func(x *executor[T]) bool { return x.isLocal && len(x.inFlight) > 0 })
 }
 
 // RemoveExecutor stops assigning bundles to an executor. The caller must still call RecordResult or ReleaseBundle for
@@ -107,7 +109,10 @@ func (q *Queue[T]) AssignBundles(now time.Time) (assignments []Assignment[T]) {
 		probe = outage.leastRecentlyTried
 	}
 
-	for _, e := range q.entries {
+	resultBytes := q.expectedResultBytes()
+	isProgressing := q.ReadyCount() > 0 // or an entry before the current one is running
+	for i, e := range q.entries {
+		isProgressing = isProgressing || i > 0 && q.entries[i-1].isRunning()
 		isOnSchedule := func(r bundleRun) bool { return !q.isStraggler(r, now) }
 		if e.isDone || slices.ContainsFunc(e.activeRuns, isOnSchedule) {
 			continue
@@ -120,6 +125,8 @@ func (q *Queue[T]) AssignBundles(now time.Time) (assignments []Assignment[T]) {
 		case e == probe && !probeAt.After(now):
 			kind = OutageProbe
 		case e.isHeld, q.isSuspendedByOutage(outage):
+			continue
+		case isProgressing && q.MaxResultBytes > 0 && resultBytes >= q.MaxResultBytes:
 			continue
 		}
 
@@ -134,6 +141,7 @@ func (q *Queue[T]) AssignBundles(now time.Time) (assignments []Assignment[T]) {
 			q.startedRunCount++
 			e.RunKind = kind
 			e.latestRun = q.startedRunCount
+			resultBytes += q.lastResultBytes
 		}
 		x.inFlight = append(x.inFlight, e)
 		e.activeRuns = append(e.activeRuns, bundleRun{executorID: x.id, isLocal: x.isLocal, stragglerAt: q.stragglerDeadline(x, e, now)})
@@ -141,6 +149,19 @@ func (q *Queue[T]) AssignBundles(now time.Time) (assignments []Assignment[T]) {
 	}
 	return assignments
 }
+
+// expectedResultBytes estimates the size of the queue's results at the time when the running bundles have finished.
+func (q *Queue[T]) expectedResultBytes() (bytes int64) {
+	for _, e := range q.entries {
+		bytes += e.resultBytes
+		if e.isRunning() {
+			bytes += q.lastResultBytes
+		}
+	}
+	return bytes
+}
+
+func (e *Entry[T]) isRunning() bool { return !e.isDone && len(e.activeRuns) > 0 }
 
 // stragglerDeadline returns when the run of e, which was just added to x.inFlight, becomes a straggler. An executor
 // runs its bundles one after another, so the earlier ones count too, unless bundles run concurrently.

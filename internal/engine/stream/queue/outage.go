@@ -280,15 +280,7 @@ type BundlePart[T any] struct {
 // that still have to run. The original entry keeps the records before the failed one, and is removed from the queue
 // unless keep is true.
 func (q *Queue[T]) HoldFailedRecord(e *Entry[T], keep bool, step int, now time.Time, record BundlePart[T], after ...BundlePart[T]) {
-	var added []*Entry[T]
-	for _, p := range append([]BundlePart[T]{record}, after...) {
-		// Give each part a new ID, so that a late result for the whole bundle is not accepted for a part.
-		q.lastEntryID.Sequence++
-		added = append(added, &Entry[T]{
-			ID: q.lastEntryID, WindowBound: e.WindowBound, Value: p.Value, sizeBytes: p.Bytes, expectedDuration: e.expectedDuration,
-		})
-		e.sizeBytes -= p.Bytes
-	}
+	added := q.newEntriesForParts(e, append([]BundlePart[T]{record}, after...))
 
 	// Move the failure to the record's new entry. If the same step has failed on it again, its state is kept.
 	failure := e.recordFailure

@@ -51,6 +51,7 @@ type Entry[T any] struct {
 	hadSuccessfulCall bool          // a call has succeeded in the latest run
 	isDone            bool          // the entry has its result, or needs none
 	sizeBytes         int64         // the size of the input and the result
+	resultBytes       int64         // the size of the result alone
 	expectedDuration  time.Duration // the expected duration of one run
 	activeRuns        []bundleRun   // the runs that have not returned a result yet
 }
@@ -66,6 +67,9 @@ type Queue[T any] struct {
 	NoPrefetch bool
 	// HasMoreInput means that the caller would cut another bundle if there were room.
 	HasMoreInput bool
+	// MaxResultBytes limits the results that wait to be applied, including those that running bundles are expected to
+	// have. Beyond it, a bundle starts only if the queue would otherwise make no progress. Zero means no limit.
+	MaxResultBytes int64
 
 	outageDetector
 	startedRunCount uint64 // the number of runs started so far
@@ -73,6 +77,7 @@ type Queue[T any] struct {
 	maxCloseBound   watermark.UnixMicros
 	entries         []*Entry[T]
 	queuedBytes     int64
+	lastResultBytes int64          // the size of the latest result, which is expected of the next ones too
 	executors       []*executor[T] // in the order of joining
 	lastExecutorID  ExecutorID
 }
@@ -158,8 +163,31 @@ func (q *Queue[T]) RecordResult(from ExecutorID, name EntryID, bytes int64) *Ent
 	e := q.entries[i]
 	e.isDone = true
 	e.sizeBytes += bytes
+	e.resultBytes = bytes
 	q.queuedBytes += bytes
+	q.lastResultBytes = bytes
 	return e
+}
+
+// SplitBundle replaces a bundle that RecordResult has just returned with parts that have yet to run.
+func (q *Queue[T]) SplitBundle(e *Entry[T], parts ...BundlePart[T]) {
+	added := q.newEntriesForParts(e, parts)
+	at := slices.Index(q.entries, e)
+	q.entries = slices.Replace(q.entries, at, at+1, added...)
+	q.queuedBytes -= e.sizeBytes
+}
+
+// newEntriesForParts returns an entry for each part of a bundle, and moves the parts' bytes to them.
+func (q *Queue[T]) newEntriesForParts(e *Entry[T], parts []BundlePart[T]) (added []*Entry[T]) {
+	for _, p := range parts {
+		// Give each part a new ID, so that a late result for the whole bundle is not accepted for a part.
+		q.lastEntryID.Sequence++
+		added = append(added, &Entry[T]{
+			ID: q.lastEntryID, WindowBound: e.WindowBound, Value: p.Value, sizeBytes: p.Bytes, expectedDuration: e.expectedDuration,
+		})
+		e.sizeBytes -= p.Bytes
+	}
+	return added
 }
 
 // ReadyCount returns how many entries at the front of the queue are finished and can be applied.

@@ -2,6 +2,7 @@ package queue
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -86,5 +87,32 @@ func TestQueue_LimitsEntriesAndBytes(t *testing.T) {
 		if q.Len() != want || q.PopReady() == nil || !q.HasCapacity(time.Time{}) {
 			t.Errorf("bundles of %d bytes: %d entries, want room for %d", bytes, q.Len(), want)
 		}
+	}
+}
+
+func TestQueue_StartsNoBundleWhileTooManyResultsWait(t *testing.T) {
+	q := New[string]("k")
+	q.MaxResultBytes = 100
+	q.NoPrefetch = true
+	slow, fast := q.AddExecutor(true), q.AddExecutor(false)
+	whole := q.AddBundle("x", 4, 0)
+	expectAssignments(t, q, 0, "x1")
+	q.SplitBundle(q.RecordResult(slow, whole.ID, 0), BundlePart[string]{"a", 1}, BundlePart[string]{"b", 1}, BundlePart[string]{"c", 2})
+	expectAssignments(t, q, 0, "a1b2")
+
+	parts := slices.Collect(q.All())
+	q.RecordResult(fast, parts[1].ID, 50)
+	expectAssignments(t, q, 0, "") // a is expected to have 50 bytes too
+	q.ReleaseBundle(slow, parts[0].ID)
+	q.MaxResultBytes = 1
+	expectAssignments(t, q, 0, "a1") // b's result can't be applied without it
+	q.RecordResult(slow, parts[0].ID, 50)
+	expectAssignments(t, q, 0, "")
+
+	q.PopReady()
+	q.PopReady()
+	expectAssignments(t, q, 0, "c1")
+	if q.queuedBytes != 2 {
+		t.Errorf("the queue counts %d bytes", q.queuedBytes)
 	}
 }

@@ -278,7 +278,7 @@ def test_for_each_on_a_cluster(cluster, capfd):
     with data.for_each(lambda r: print("got", r["v"], file=sys.stderr), key="each", wait=False) as running:
         until(lambda: said.append(capfd.readouterr().err) or "got 7" in "".join(said) or running.wait(0))
     assert "bookmark" not in "".join(said)
-    assert "stops without a checkpoint" in capfd.readouterr().err
+    assert "may repeat its last 40 s" in capfd.readouterr().err
 
 
 def test_the_cookbooks_bulk_insert(tmp_path):

@@ -127,7 +127,7 @@ func (o *coordinatorOptions) addJobFlags(f settings.Flags) {
 	c.MaxUploadBytes = coordinator.DefaultMaxUploadBytes
 	c.NoEligibleWorkerTimeout = defaults.UnschedulableTimeout
 
-	f.AddDuration(&c.JobRetention, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried stays for at least 7d")
+	f.AddDuration(&c.JobRetention, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried or has unread results stays for at least 7d")
 	f.AddInt(&c.MaxEndedJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting those with an unread result or with --keep")
 	f.AddInt(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of unfinished jobs, and also of jobs with an unread result or with --keep; one user can use at most half of the capacity that other users leave free")
 	f.AddByteSize(&c.MaxMemoryBytes, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; one user can use at most half of the memory that other users leave free")

@@ -24,8 +24,9 @@ output is passed on unchanged. If the job was submitted with the output format
 "lines", "csv" or "json", its result is available in that format only.
 
 A stream's results are printed as they are committed, until the stream ends.
-Each is printed only once, because the command confirms what it has printed,
-which deletes it. If you may only view the job, nothing is deleted.
+They stay until somebody confirms them, and the stream waits while 1 GiB is
+unconfirmed. With --confirm, the command confirms what it has printed, which
+deletes it, so that the next command continues after it.
 
 If the job writes to a folder, a table or a topic, there is nothing to print.
 The command then says where the output goes, and waits for the job.
@@ -37,7 +38,8 @@ func (a *app) resultCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "result ID", Short: "Print or save a job's result", Long: resultLongHelp,
 		Example: `  millrace result k3x9a-7
-  millrace result k3x9a-7 -o result.parquet`,
+  millrace result k3x9a-7 -o result.parquet
+  millrace result my-stream --confirm >> results.csv`,
 		Args: requireOneArg(missingJobMessage),
 	}
 
@@ -45,6 +47,7 @@ func (a *app) resultCommand() *cobra.Command {
 	addOutputFormatFlag(cmd, &o.outputFormat)
 	cmd.Flags().StringVarP(&o.outputFile, outputFlag, "o", "", "write the result to this `file`, in the format of its extension")
 	cmd.Flags().BoolVar(&o.overwrite, "overwrite", false, "replace the output file if it exists")
+	cmd.Flags().BoolVar(&o.confirmsResults, "confirm", false, "delete a stream's results once they are printed, so that the next reader continues after them")
 	a.addReportFlags(cmd, o)
 
 	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
@@ -66,7 +69,7 @@ func (a *app) fetchJobResult(ctx context.Context, conn *connection, id string, o
 	switch {
 	case sinkName != "" && (savesFile || o.outputFormat != ""):
 		return usageErrorf("the output of job %s goes to %s, so this command can't save or convert it: leave out --output and --output-format", id, sinkName)
-	case isStream && savesFile: // the file would appear only at the end, but the results are deleted as they are read
+	case isStream && savesFile: // the file would appear only at the end, which may never come
 		return usageErrorf("job %s is a stream, which has no complete result to save as %s: redirect standard output", id, o.outputFile)
 	case sinkName == "" && isLocalRun(conn.jobJournal) && isUnfinished(conn.jobJournal.GetJob()):
 		return failureError(fmt.Errorf("job %s is running, and its result goes to its own millrace run: millrace get --watch %[1]s waits for it", id))
@@ -85,7 +88,9 @@ func (a *app) fetchJobResult(ctx context.Context, conn *connection, id string, o
 		return r.withExitStatus(err)
 	}
 
-	return r.finishReport(runner.Watch(ctx, conn.Client, id, r.runnerOptions()), func() error {
+	options := r.runnerOptions()
+	options.KeepsStreamResults = !o.confirmsResults
+	return r.finishReport(runner.Watch(ctx, conn.Client, id, options), func() error {
 		if hadAlreadyEnded := api.Ended(r.firstJobStatus.GetState()); hadAlreadyEnded && !a.wantsJSON {
 			r.printFailureAndBadRecords()
 			return nil

@@ -41,7 +41,7 @@ millrace run, except those that describe machines: --ssh, --slots, --store,
 With --wait or --web, the command shows progress and prints the result as it is
 produced. Ctrl-C stops waiting, but the job keeps running. Without these flags,
 fetch the result with millrace result. By default, the result expires an hour
-after the job ends: see --keep.
+after the job ends, or after up to seven days if it is unread: see --keep.
 
 Workers read the input and write output folders, so these paths must be inside
 the workers' --data-root folders. Relative paths are resolved against your
@@ -160,7 +160,7 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 		o.SubmitOptions = append(o.SubmitOptions, api.KeepFor(keep))
 		o.hasKeepFlag = true
 		return err
-	}), "keep", "", "how long to keep the job and its result after it ends; with 0, the result is streamed and can be read only once (default: the coordinator's --keep-for, usually 1h; 7d if it can be retried)")
+	}), "keep", "", "how long to keep the job and its result after it ends; with 0, the result is streamed and can be read only once (default: the coordinator's --keep-for, usually 1h; 7d if it can be retried or has unread results)")
 	settings.MarkAsSetting(cmd.Flags().Lookup("keep"), "the coordinator's --keep-for, usually 1h")
 	f.VarP(settings.FuncValue("time", func(s string) error {
 		target, err := jobspec.ParseUntil(s, time.Now())
@@ -270,10 +270,11 @@ func (a *app) sendJob(ctx context.Context, conn *connection, job *commandLineJob
 	switch id := r.summary.GetJob().GetId(); {
 	case a.wantsJSON || r.options.quiet || !jobspec.ResultGoesToClient(job.Spec.GetSink()):
 	case job.Spec.GetFollow() != nil:
-		fmt.Fprintf(a.stderr, "millrace: read the results with millrace result %s; the stream waits while too many of them are unconfirmed\n", id)
+		fmt.Fprintf(a.stderr, "millrace: read the results with millrace result %s; "+
+			"add --confirm to delete what you have read, because the stream waits while too many are unconfirmed\n", id)
 	case !o.hasKeepFlag:
 		fmt.Fprintf(a.stderr, "millrace: fetch the result with millrace result %s; "+
-			"by default it expires an hour after the job ends (submit --keep 7d keeps it longer)\n", id)
+			"by default it is kept for an hour after the job ends, and for 7 days if it is unread and there is room (submit --keep sets the time)\n", id)
 	}
 	return err
 }

@@ -50,6 +50,7 @@ type reportOptions struct {
 	quiet           bool
 	deadLettersPath string
 	servesWebPage   bool
+	confirmsResults bool // the --confirm of millrace result
 
 	storeURL            string            // the --store of a local run
 	originalOutput      *journalpb.Output // the output format of the run that is being retried, or nil

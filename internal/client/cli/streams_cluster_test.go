@@ -3,7 +3,9 @@ package cli
 import (
 	"fmt"
 	"io"
+	"os"
 	"os/signal"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -131,7 +133,7 @@ func TestSubmitFollow_CancelsJobWhoseResultsAnotherReaderTook(t *testing.T) {
 
 	// Nobody reads the command's output yet, so it falls behind by more than its connection can buffer.
 	must.Get(io.WriteString(p.stdin, strings.Repeat(strings.Repeat("x", 9999)+"\n", 6000)+"last\n"))
-	other := c.startClient("result", id)
+	other := c.startClient("result", "--confirm", id)
 	for must.Get(other.Stdout.ReadString('\n')) != "last\n" {
 	}
 	other.interrupt(syscall.SIGTERM)
@@ -254,7 +256,7 @@ func TestSubmitFollow_SurvivesKilledLeader(t *testing.T) {
 	c.want(p.awaitExit(), 0, "")
 }
 
-func TestResult_FollowsStreamAndConfirmsIfAllowed(t *testing.T) {
+func TestResult_FollowsStreamAndConfirmsIfAskedAndAllowed(t *testing.T) {
 	w := newWorkspace(t, map[string]string{"in.txt": "a\n"})
 	w.mustStdout(w.run("", "admin", "certs", "pki"))
 	w.mustStdout(w.run("", "admin", "certs", "pki", "--name", "viewer", "--role", "client"))
@@ -271,10 +273,11 @@ func TestResult_FollowsStreamAndConfirmsIfAllowed(t *testing.T) {
 	c.want(c.runClient(as("client", "result", id, "-o", "out.txt")...), 2, "", "is a stream")
 
 	stillRunning := fmt.Sprintf("millrace: stopped waiting, but job %s is still running", id)
-	for _, user := range []string{"viewer", "client"} {
-		got := c.startClient(as(user, "result", "-q", id)...).exchange("", "a\n").interrupt(syscall.SIGTERM)
+	// Only the last of these commands deletes the result.
+	for _, command := range [][]string{as("client", "result"), as("viewer", "result", "--confirm"), as("client", "result", "--confirm")} {
+		got := c.startClient(append(command, "-q", id)...).exchange("", "a\n").interrupt(syscall.SIGTERM)
 		if got.exitStatus != 143 || !strings.HasPrefix(got.stderr, stillRunning) {
-			t.Errorf("%s: %+v", user, got)
+			t.Errorf("%s: %+v", command, got)
 		}
 	}
 	c.mustStdout(c.runClient(as("client", "cancel", id)...))
@@ -282,4 +285,58 @@ func TestResult_FollowsStreamAndConfirmsIfAllowed(t *testing.T) {
 
 	p := c.startClient(as("client", "submit", "--wait", "--cancel-on-interrupt", "--follow", "--command", "cat", "in.txt")...)
 	c.want(p.exchange("", "a\n").interrupt(syscall.SIGTERM), 143, "")
+}
+
+func TestResult_KeepsResultsOfEndedStreamUntilConfirmed(t *testing.T) {
+	c := newWorkspace(t, map[string]string{"in.txt": "a\nb\n"}).startCluster()
+	c.startWorker("w1")
+	id := strings.TrimSpace(c.mustStdout(c.runClient("submit", "--follow", "--command", "cat", "in.txt")))
+	reader := c.startClient("result", id).exchange("", "a\nb\n")
+	c.mustStdout(c.runClient("cancel", id))
+	c.want(reader.awaitExit(), 1, "", "cancelled")
+
+	c.want(c.runClient("result", id, "-o", os.DevNull), 1, "", "cancelled")
+	c.want(c.runClient("result", id), 1, "a\nb\n", "cancelled")
+	c.want(c.runClient("result", id, "--confirm"), 1, "a\nb\n", "cancelled")
+	c.want(c.runClient("result", id), 1, "", "cancelled")
+}
+
+func TestSubmitFollow_CommitsProcessedRecordsBeforeCancelling(t *testing.T) {
+	c := newWorkspace(t, map[string]string{
+		"job.yaml": "source: {stdin: true}\nfollow: {}\nstages: [{command: cat}]\nsink: {files: {folder: out, every: 1h}}\n",
+	}).startCluster()
+	c.startWorker("w1")
+	p := c.startClient("submit", "job.yaml").exchange("a\nb\n", "")
+	hasProcessedBoth := func() bool {
+		jobs := c.listJobs()
+		return len(jobs) > 0 && jobs[0].GetStats().GetCounters().GetRecordsIn() == 2
+	}
+	if !harness.Eventually(harness.HangTimeout, hasProcessedBoth) {
+		t.Fatalf("the stream has not processed its input\n%s", p.Log)
+	}
+	c.want(p.interrupt(syscall.SIGTERM), 143, "")
+	c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
+
+	written := ""
+	for _, path := range must.Get(filepath.Glob(filepath.Join(c.dir, "out", "part*"))) {
+		written += string(must.Get(os.ReadFile(path)))
+	}
+	if written != "a\nb\n" {
+		t.Errorf("the folder has %q", written)
+	}
+}
+
+func TestSubmitFollow_FailsAtRecordWithEndlessOutput(t *testing.T) {
+	c := newWorkspace(t, nil).startCluster()
+	c.startWorker("w1", "--max-memory", "256MiB")
+	// The output ends at twice the worker's memory, in case nothing else ends it.
+	const script = `while read -r line; do if [ $line = b ]; then yes | head -c 512M; else echo $line; fi; done`
+	args := []string{"submit", "--follow", "--format", "lines", "--shell", "--command", script, "-"}
+
+	c.want(c.runClientWithStdin("a\nb\nc\n", args...), 1, "a\n", "the output for the record at offset 2 of", "--max-bad")
+	c.want(c.runClientWithStdin("a\nb\nc\n", append(args, "--max-bad", "1")...), 0, "a\nc\n")
+
+	// This output waits on disk until its invocation has ended, and never reaches the next step.
+	got := c.runClientWithStdin("a\n", "submit", "--follow", "--each-line", "--shell", "--command", "yes {} | head -c 512M; exit 1", "-")
+	c.want(got, 1, "", "the output for the record at offset 0 of")
 }

@@ -41,6 +41,9 @@ type Options struct {
 	// Output receives the job's result. Before Run or Submit, call Output.NegotiateFormat with the job's spec.
 	// If Output is nil, Watch and Retry don't read the result.
 	Output *output.Writer
+	// KeepsStreamResults means that a stream's results are only read. Otherwise they are confirmed, and thereby deleted,
+	// once they are written to Output.
+	KeepsStreamResults bool
 	// Stdin is the job's standard input.
 	Stdin *os.File
 	// PlanOnly makes Run and Submit plan the job without running it.

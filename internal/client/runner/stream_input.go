@@ -107,10 +107,10 @@ func (r *jobRun) appendStdinAndAwait(ctx context.Context, job *pb.Job) error {
 	return err
 }
 
-// warnIfSinkMissesRecords is called for a cancelled stream. Unlike an interrupted local stream, it makes no last commit.
+// warnIfSinkMissesRecords is called for a cancelled stream. Its remaining input can't be processed later.
 func (r *jobRun) warnIfSinkMissesRecords() {
 	if !jobspec.ResultGoesToClient(r.spec.GetSink()) {
-		r.emitNoticef("the stream was cancelled, so any records since its last commit to the output were not written: " +
+		r.emitNoticef("the stream was cancelled, so any open windows and records that it had not committed yet were not written: " +
 			"to write all records, end the input instead of stopping the stream")
 	}
 }

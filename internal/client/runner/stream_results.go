@@ -13,10 +13,10 @@ import (
 // write to its log. If the command is killed, the next reader gets the results of this period again.
 const confirmInterval = time.Second
 
-// followStreamResults writes the commits of a stream on a cluster to r.Output until the job ends, and confirms those
-// that it has written.
+// followStreamResults writes the commits of a stream on a cluster to r.Output until the job ends. It confirms those
+// that it has written, unless r.KeepsStreamResults is set.
 func (r *jobRun) followStreamResults(rpcCtx context.Context, job *pb.Job) error {
-	c := &resultConfirmer{client: r.client, jobID: job.GetId()}
+	c := &resultConfirmer{client: r.client, jobID: job.GetId(), isDisabled: r.KeepsStreamResults}
 	stopConfirming := runInBackground(rpcCtx, c.confirmRegularly)
 	defer func() {
 		stopConfirming()
@@ -40,13 +40,13 @@ func (r *jobRun) followStreamResults(rpcCtx context.Context, job *pb.Job) error 
 	return nil
 }
 
-// resultConfirmer confirms a stream's results, unless the user may only read them.
+// resultConfirmer confirms a stream's results, unless it is disabled.
 type resultConfirmer struct {
 	client         *api.Client
 	jobID          string
 	writtenToken   atomic.Pointer[[]byte]
 	confirmedToken *[]byte
-	isForbidden    bool
+	isDisabled     bool // the user only wants to read the results, or may only read them
 }
 
 func (c *resultConfirmer) confirmRegularly(ctx context.Context) {
@@ -62,7 +62,7 @@ func (c *resultConfirmer) confirmRegularly(ctx context.Context) {
 
 func (c *resultConfirmer) confirm(ctx context.Context) error {
 	token := c.writtenToken.Load()
-	if token == c.confirmedToken || c.isForbidden {
+	if token == c.confirmedToken || c.isDisabled {
 		return nil
 	}
 
@@ -70,7 +70,7 @@ func (c *resultConfirmer) confirm(ctx context.Context) error {
 	case err == nil:
 		c.confirmedToken = token
 	case api.CodeOf(err) == api.Forbidden:
-		c.isForbidden = true
+		c.isDisabled = true
 	default:
 		return err
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"time"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -23,7 +24,7 @@ import (
 //   - The coordinator stores it (Job.Kept), and the client reads it after the job has ended. However, the client that
 //     submitted the job prints the result while the job runs, as a local run does.
 //   - It isn't stored, so the job waits for a reader, and the client must read it while the job runs.
-//   - It belongs to a stream on a cluster, and the client reads and confirms each commit (stream_results.go).
+//   - It belongs to a stream on a cluster, and the client reads each commit, and may confirm it (stream_results.go).
 //
 // In the second and third cases, the output is committed only after the job has ended with a result.
 //
@@ -44,6 +45,7 @@ func (r *jobRun) awaitClusterJob(ctx context.Context, job *pb.Job) error {
 			return
 		}
 		r.emitCancelling()
+		r.commitStreamOutput(rpcCtx)
 		if !r.cancelJob(rpcCtx, context.Cause(ctx).Error()) {
 			cancelRPCs()
 		}
@@ -320,6 +322,33 @@ func (r *jobRun) reportEndedJob(rpcCtx context.Context, job *pb.Job) (err error)
 		r.emitNote(note.DroppedLate.New("records", view.FormatCount(late, "late record was", "late records were")))
 	}
 	return r.emitDeadLetters(rpcCtx, job)
+}
+
+// lastCommitTimeout is how long an interrupted command waits for its stream's last commit. The Python package kills a
+// command that takes 20 seconds to stop.
+const lastCommitTimeout = 15 * time.Second
+
+// commitStreamOutput makes a stream that is about to be cancelled commit the results that it has buffered for its
+// sink. It pauses the stream, whose driver then writes a checkpoint and ends. Results for the client are not buffered.
+func (r *jobRun) commitStreamOutput(rpcCtx context.Context) {
+	job := r.latestJobStatus.Load()
+	if !job.GetFollows() || jobspec.ResultGoesToClient(r.spec.GetSink()) {
+		return
+	}
+	ctx, cancel := context.WithTimeout(rpcCtx, lastCommitTimeout)
+	defer cancel()
+
+	if _, err := r.client.Pause(ctx, job.GetId()); err != nil {
+		return // cancelJob meets the same obstacle, and reports it
+	}
+	for paused, err := range r.client.Watch(ctx, job.GetId()) {
+		if err != nil {
+			r.emitNoticef("job %s did not commit its last results within %v, so its output lacks them", job.GetId(), lastCommitTimeout)
+		}
+		if paused.GetStats().GetBatchesRunning() == 0 {
+			return
+		}
+	}
 }
 
 // cancelJob asks the coordinator to cancel the job, and doesn't wait for the job to end. It is no error if

@@ -87,9 +87,7 @@ class Job:
         """Tells a stream to write its checkpoint and end. `wait` then returns as after a success."""
         self._is_interrupted = True
         if self.target.kind == "cluster" and not self._process.feeder:
-            self._events.print_note(
-                "on a cluster, a stream stops without a checkpoint, so the next run may repeat 40 s of work"
-            )
+            self._events.print_note("on a cluster, the next run of a stream may repeat its last 40 s of work")
         self._process.interrupt()
 
     def warn_if_stream(self) -> None:

@@ -116,9 +116,10 @@ class RunningStream:
     def stop(self) -> Run:
         """Stops the stream as Ctrl-C would, and returns its statistics. Run the script again to resume it.
 
-        On a cluster, stopping a stream doesn't save a checkpoint, so the next run repeats up to 40 seconds'
-        worth of function calls. A stream over an iterable has no next run, so it loses the records that it
-        hasn't yet committed to its output. To write them all, let the iterable end, and call `wait`.
+        The stream first commits what it has processed to its output. On a cluster, the next run may still
+        repeat up to 40 seconds' worth of function calls, to rebuild its groups or because it has no output.
+        A stream over an iterable has no next run, so it loses its open windows and the records that it hasn't
+        processed yet. To write them all, let the iterable end, and call `wait`.
         """
         self._job.interrupt()
         return cast(Run, self.wait())

@@ -41,8 +41,10 @@ func jobFailureToProto(fact *facts.JobFailure) *pb.Failure {
 		f.Notes = []*pb.Note{note.Failed.New("reason", protocol.Truncate(f.Message, protocol.MaxReasonBytes))}
 	}
 
-	// Name the input only if no worker has reported an error, because a worker's error already names it.
-	if fact.Detail == nil && len(fact.Splits) > 0 && !note.NoEligibleWorker.Caused(f) {
+	// Name the input only if no worker has reported an error, because a worker's error already names it. A stream's
+	// splits count its leases, and not its records.
+	concernsSplits := !note.NoEligibleWorker.Caused(f) && !note.StreamStoppedAt.Caused(f)
+	if fact.Detail == nil && len(fact.Splits) > 0 && concernsSplits {
 		protocol.SetFailureInput(f, formatFailedInputRanges(fact))
 	}
 	return f

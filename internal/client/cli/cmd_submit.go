@@ -274,7 +274,7 @@ func (a *app) sendJob(ctx context.Context, conn *connection, job *commandLineJob
 			"add --confirm to delete what you have read, because the stream waits while too many are unconfirmed\n", id)
 	case !o.hasKeepFlag:
 		fmt.Fprintf(a.stderr, "millrace: fetch the result with millrace result %s; "+
-			"by default it is kept for an hour after the job ends, and for 7 days if it is unread and there is room (submit --keep sets the time)\n", id)
+			"by default it expires an hour after the job ends, or after up to 7 days if it is unread (submit --keep 7d guarantees a week)\n", id)
 	}
 	return err
 }

@@ -338,8 +338,9 @@ func (r *jobRun) commitStreamOutput(rpcCtx context.Context) {
 	ctx, cancel := context.WithTimeout(rpcCtx, lastCommitTimeout)
 	defer cancel()
 
-	if _, err := r.client.Pause(ctx, job.GetId()); err != nil {
-		return // cancelJob meets the same obstacle, and reports it
+	// A stream that is still being planned has no results. After an error, cancelJob meets the same one, and reports it.
+	if paused, err := r.client.Pause(ctx, job.GetId()); err != nil || paused.GetState() != pb.JobState_JOB_STATE_RUNNING {
+		return
 	}
 	for paused, err := range r.client.Watch(ctx, job.GetId()) {
 		if err != nil {

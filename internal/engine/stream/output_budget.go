@@ -218,12 +218,11 @@ func asOversizedOutput(err error) *processor.Failure {
 	return nil
 }
 
-// needsSmallerBundle reports whether a run has failed because its output was too large, or because a query ran out of
-// memory while it computed that output, as it does for a large unnest.
+// needsSmallerBundle reports whether a run has failed because its output was too large, or because a step ran out of
+// memory while it computed that output, as a query does for a large unnest.
 func needsSmallerBundle(err error) bool {
 	failure, is := errors.AsType[*processor.Failure](err)
-	isQueryTooLarge := is && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY && failure.Detail.GetSignal() == ""
-	return isQueryTooLarge || asOversizedOutput(err) != nil
+	return is && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY || asOversizedOutput(err) != nil
 }
 
 // handleOversizedBundle splits a bundle for which needsSmallerBundle is true. A single record fails the lease instead, or
@@ -231,7 +230,7 @@ func needsSmallerBundle(err error) bool {
 func (p *executorPool) handleOversizedBundle(entry *queueEntry, err error) {
 	task := entry.Value
 	first, second := bisectChunks(task.bundle.chunks, p.dialect)
-	// If a query has run out of memory, the ledger first retries it with all of a worker's memory.
+	// If a step has run out of memory, the ledger retries the lease with all of a worker's memory.
 	maySkip := p.skipsOversizedRecords && task.bundle.maySkipBadRecords && asOversizedOutput(err) != nil
 
 	switch record := first[0]; {

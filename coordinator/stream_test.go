@@ -444,7 +444,7 @@ func TestStreamDriver_ThatKeepsCrashingWorkersFailsAndSaysWhere(t *testing.T) {
 				Processors:  append(protocol.SupportedPlanVersions(), "command:*"),
 				Incarnation: uint64(crashes) + 1, SupervisorId: 7, LastCrash: &workpb.Crash{Count: crashes},
 			})
-			f.sendCredit(2)
+			f.sendCredit(9)
 			return f
 		}
 		d := restart(0).startStream(takesAppends)

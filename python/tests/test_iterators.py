@@ -158,14 +158,14 @@ def test_stopping_a_stream_on_a_cluster_warns_about_its_sink(cluster, capfd):
 def test_stopping_a_stream_on_a_cluster_commits_what_it_has_processed(cluster, capfd):
     def last_is_loud(record):
         if record["v"] == 99:
-            print("saw the last", file=sys.stderr)
+            print("got 99", file=sys.stderr)
         return record
 
     inbox, items = from_queue(*({"v": v} for v in range(100)))
     folder, said = cluster.root / uuid.uuid4().hex, []
     data = mill.connect(cluster.server).read(items, follow=True).map(last_is_loud)
     with data.write_json(folder, wait=False) as running:
-        until(lambda: said.append(capfd.readouterr().err) or "saw the last" in "".join(said) or running.wait(0))
+        until(lambda: said.append(capfd.readouterr().err) or "got 99" in "".join(said) or running.wait(0))
     inbox.put(None)
     assert sum(len(path.read_text().splitlines()) for path in folder.glob("part*")) == 100
 

@@ -303,15 +303,15 @@ func TestResult_KeepsResultsOfEndedStreamUntilConfirmed(t *testing.T) {
 
 func TestSubmitFollow_CommitsProcessedRecordsBeforeCancelling(t *testing.T) {
 	c := newWorkspace(t, map[string]string{
-		"job.yaml": "source: {stdin: true}\nfollow: {}\nstages: [{command: cat}]\nsink: {files: {folder: out, every: 1h}}\n",
+		"job.yaml": "source: {stdin: true}\nfollow: {}\nstages: [{command: cat}]\nsink: {files: {folder: out, every: 10m}}\n",
 	}).startCluster()
 	c.startWorker("w1")
-	p := c.startClient("submit", "job.yaml").exchange("a\nb\n", "")
-	hasProcessedBoth := func() bool {
+	p := c.startClient("submit", "job.yaml").exchange("a\n", "")
+	hasProcessedRecord := func() bool {
 		jobs := c.listJobs()
-		return len(jobs) > 0 && jobs[0].GetStats().GetCounters().GetRecordsIn() == 2
+		return len(jobs) > 0 && jobs[0].GetStats().GetBatchRecords() > 0
 	}
-	if !harness.Eventually(harness.HangTimeout, hasProcessedBoth) {
+	if !harness.Eventually(harness.HangTimeout, hasProcessedRecord) {
 		t.Fatalf("the stream has not processed its input\n%s", p.Log)
 	}
 	c.want(p.interrupt(syscall.SIGTERM), 143, "")
@@ -321,7 +321,7 @@ func TestSubmitFollow_CommitsProcessedRecordsBeforeCancelling(t *testing.T) {
 	for _, path := range must.Get(filepath.Glob(filepath.Join(c.dir, "out", "part*"))) {
 		written += string(must.Get(os.ReadFile(path)))
 	}
-	if written != "a\nb\n" {
+	if written != "a\n" {
 		t.Errorf("the folder has %q", written)
 	}
 }

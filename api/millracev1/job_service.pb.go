@@ -1020,8 +1020,9 @@ type SubmitJobRequest struct {
 	// Make the plan and stop.
 	PlanOnly bool `protobuf:"varint,3,opt,name=plan_only,json=planOnly,proto3" json:"plan_only,omitempty"`
 	// How long the job and its result are kept after the job ends. Default: the coordinator's
-	// setting, and at least 7 days if the job can be retried. With 0, the result can be read only
-	// once, while the job runs, and is deleted as it is read.
+	// setting, and at least 7 days for a stream with unconfirmed results. A job that can be retried,
+	// or whose result is unread, also stays for 7 days if there is room. With 0, the result can be
+	// read only once, while the job runs, and is deleted as it is read.
 	KeepFor *durationpb.Duration `protobuf:"bytes,4,opt,name=keep_for,json=keepFor,proto3" json:"keep_for,omitempty"`
 	// The submitter's name, at most 63 bytes. With TLS, the name in the client's certificate is used
 	// instead.

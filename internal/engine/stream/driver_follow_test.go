@@ -1,7 +1,9 @@
 package stream
 
 import (
+	"bytes"
 	"context"
+	"io"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -66,4 +68,37 @@ func TestExecutors_StopFunctionThatEmitsTooMuch(t *testing.T) {
 	if err := r.follow(t); err != nil || r.written != want || len(r.bad) != floods {
 		t.Errorf("wrote %d bytes, and dead-lettered %v: %v", len(r.written), r.bad, err)
 	}
+}
+
+func TestBundle_ThatRunsOutOfMemoryIsSplit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, failures := &executorFixture{}, 0
+		deps := r.deps()
+		deps.MakeStep = func(planned *workpb.Step) (processor.Step, error) {
+			step, err := r.makeStep(planned)
+			return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+				if len(in.Parts) > 1 || in.Parts[0].EstimatedBytes > int64(len(numbersBelow(3))) {
+					failures++
+					return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "too many records")
+				}
+				return step.Run(ctx, a, in, out)
+			}), err
+		}
+		job := linesJob(&pb.JobSpec{})
+		s := New(&workpb.StreamStep{Rows: []*workpb.Step{{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{}}}}}, job, deps)
+		defer s.Close()
+
+		a, ended := r.attempt(false), false
+		a.MarkLastBatch = func() { ended = true }
+		for in := (processor.Input{}); !ended; {
+			out := &sink.EpochResults{}
+			if err := s.Run(t.Context(), a, in, out); err != nil {
+				t.Fatal(err)
+			}
+			in.Parts = []processor.Part{{OpenText: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(out.Text)), nil }}}
+		}
+		if failures == 0 || r.written != numbersBelow(fixtureRecords) {
+			t.Errorf("after %d failures, it wrote %q", failures, r.written)
+		}
+	})
 }

@@ -88,11 +88,3 @@ func TestOutput_TooLargeForOneCommitStopsStream(t *testing.T) {
 		}
 	}
 }
-
-func TestOutput_ThatExhaustsQueryMemoryIsComputedInParts(t *testing.T) {
-	// The lists of one chunk of records need several times the slot's memory.
-	const records, query = 40, "SELECT key FROM (SELECT key, unnest(range(length(key), 3000000)) AS n FROM input) WHERE n = 7"
-	if to, err := runInSmallSlot(t, query, records); err != nil || to.rows != records {
-		t.Errorf("%d rows: %v", to.rows, err)
-	}
-}

@@ -509,7 +509,7 @@ func TestBannedCalls_JobFilesOpenOnlyViaDataRoots(t *testing.T) {
 		"processors/command/per_item.go", "processors/command/per_item_input.go", "processors/command/process_terminate_linux.go", "processors/command/warm_pool.go",
 		"processors/command/process_orphan_killer_linux.go", "processors/command/sandbox/etc_copy.go",
 		"processors/command/sandbox/landlock/ruleset_linux.go",
-		"processors/sql/planner.go", "processors/python/environment_files.go", "access/netpolicy/access.go",
+		"planner/stream_format.go", "processors/sql/planner.go", "processors/python/environment_files.go", "access/netpolicy/access.go",
 	}
 	// Only the command line follows imports, or a worker that runs only its own user's jobs.
 	exempt = append(exempt, "processors/python/pyimports/imports.go")

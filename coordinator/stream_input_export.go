@@ -3,11 +3,11 @@ package coordinator
 import (
 	"bytes"
 	"context"
-	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // A stream that ends before it has a plan has acknowledged input that no step has seen. A retry can't always help, because
@@ -52,9 +52,6 @@ func (r *deadLetterStream) sendInput(ctx context.Context, entries []state.Output
 func newInputDeadLetter(line []byte, offset int64) *pb.DeadLetter {
 	record := bytes.TrimSuffix(line, []byte("\n"))
 	letter := &pb.DeadLetter{Offset: offset, RecordSizeBytes: int64(len(record)), Failure: &pb.Failure{Message: reasonNeverPlanned}}
-	letter.Content = &pb.DeadLetter_BinaryRecord{BinaryRecord: record}
-	if utf8.Valid(record) {
-		letter.Content = &pb.DeadLetter_Record{Record: string(record)}
-	}
+	protocol.SetDeadLetterRecord(letter, record)
 	return letter
 }

@@ -1350,7 +1350,7 @@ type StreamStatus struct {
 	Watermark *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=watermark,proto3" json:"watermark,omitempty"`
 	// The file or partition that holds the watermark back.
 	HeldBackBy string `protobuf:"bytes,4,opt,name=held_back_by,json=heldBackBy,proto3" json:"held_back_by,omitempty"`
-	// The late records that were dropped.
+	// The number of late records, whether they were kept as dead letters or dropped.
 	LateRecords int64 `protobuf:"varint,5,opt,name=late_records,json=lateRecords,proto3" json:"late_records,omitempty"`
 	// The time of the last checkpoint.
 	Checkpoint *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`

@@ -127,9 +127,9 @@ func (o *coordinatorOptions) addJobFlags(f settings.Flags) {
 	c.MaxUploadBytes = coordinator.DefaultMaxUploadBytes
 	c.NoEligibleWorkerTimeout = defaults.UnschedulableTimeout
 
-	f.AddDuration(&c.JobRetention, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried or has unread results stays for at least 7d")
-	f.AddInt(&c.MaxEndedJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting those with an unread result or with --keep")
-	f.AddInt(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of unfinished jobs, and also of jobs with an unread result or with --keep; one user can use at most half of the capacity that other users leave free")
+	f.AddDuration(&c.JobRetention, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried or has unread results stays for 7d if there is room")
+	f.AddInt(&c.MaxEndedJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting those with --keep, or with a result that is unread and within --keep-for")
+	f.AddInt(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of unfinished jobs, and also of the ended jobs that --keep-jobs doesn't count; one user can use at most half of the capacity that other users leave free")
 	f.AddByteSize(&c.MaxMemoryBytes, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; one user can use at most half of the memory that other users leave free")
 	f.AddByteSize(&c.MaxUploadBytes, "max-upload", "", 1, "the maximum size of a job's uploaded files")
 	f.AddChoice((*string)(&c.JobAccess), "access", "own", "with TLS, the access that users have to other users' jobs",

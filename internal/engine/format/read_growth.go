@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/base/sqltype"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -200,4 +201,13 @@ func WithColumns(columns, changed []*workpb.Column) []*workpb.Column {
 		}
 	}
 	return columns
+}
+
+// DeclareColumns returns columns as a user would declare them with --types.
+func DeclareColumns(columns []*workpb.Column) string {
+	list := make([]string, len(columns))
+	for i, c := range columns {
+		list[i] = jobspec.QuoteIdentifierIfNeeded(c.GetName()) + " " + c.GetType()
+	}
+	return strings.Join(list, ", ")
 }

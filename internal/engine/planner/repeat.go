@@ -3,12 +3,11 @@ package planner
 import (
 	"context"
 	"slices"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -36,7 +35,7 @@ func (b *stageBuilder) addLoop(ctx context.Context, n *jobNode) error {
 	if err := b.materializeNode(ctx, result); err != nil {
 		return err
 	}
-	first, next := formatColumnDefinitions(n.storedColumns), formatColumnDefinitions(result.storedColumns)
+	first, next := format.DeclareColumns(n.storedColumns), format.DeclareColumns(result.storedColumns)
 	if !sqlname.Equal(first, next) {
 		return processor.Fatal("stage %s: the state begins as (%s), but a round returns (%s): give both the same columns in the same order, "+
 			"and CAST them to the same types", n.name, first, next)
@@ -77,7 +76,7 @@ func (b *stageBuilder) addLoopCondition(ctx context.Context, n *jobNode, after u
 		return err
 	}
 	if columns := b.lastOutput.columns; len(columns) != 1 || columns[0].GetType() != "BOOLEAN" {
-		return processor.Fatal("stage %s: `until` must return one BOOLEAN, as in SELECT max(change) < 0.001 FROM input, but it returns (%s)", n.name, formatColumnDefinitions(columns))
+		return processor.Fatal("stage %s: `until` must return one BOOLEAN, as in SELECT max(change) < 0.001 FROM input, but it returns (%s)", n.name, format.DeclareColumns(columns))
 	}
 	if b.currentStage.GetInput() != workpb.StageInput_STAGE_INPUT_COLLECT {
 		b.endStage()
@@ -143,15 +142,6 @@ func (b *stageBuilder) hoistLoopInvariantStages(step *workpb.RepeatStep) {
 // mayBeNondeterministic reports whether a step may produce different records from the same input, or have side effects.
 func (b *stageBuilder) mayBeNondeterministic(step *workpb.Step) bool {
 	return step.GetRead() == nil && (step.GetSql() == nil || slices.Contains(b.volatileQueries, step.GetSql()))
-}
-
-// formatColumnDefinitions returns columns as a user would declare them.
-func formatColumnDefinitions(columns []*workpb.Column) string {
-	list := make([]string, len(columns))
-	for i, c := range columns {
-		list[i] = jobspec.QuoteIdentifierIfNeeded(c.GetName()) + " " + c.GetType()
-	}
-	return strings.Join(list, ", ")
 }
 
 // verifyRepeatStep checks that the job has an iteration that matches a step. The coordinator checks the step's stage

@@ -3,6 +3,7 @@ package planner
 import (
 	"context"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
@@ -13,11 +14,12 @@ import (
 // This file refuses the queries that a stream could run, but whose result would differ from that of a batch job: those
 // that decide by a clock that has stopped, and those that would have to retract a row from a table.
 
-// continuesUnchangedStream reports whether the job continues a stream whose query has been accepted before. Such a query
-// isn't refused, because changing it could cost the stream its state.
+// continuesUnchangedStream reports whether a query isn't refused because changing it could cost a stream its state. That
+// is the case while the stream runs, and if the user has asked to keep the state in its bookmark.
 func (p *planner) continuesUnchangedStream() bool {
 	continuesBookmark := p.bookmark != nil && p.bookmark.BaseCommit != nil && !p.hasQueryChanged
-	return p.spec.GetFollow() != nil && (continuesBookmark || p.newStreamColumns != nil)
+	keepsState := continuesBookmark && p.hasIfChangedPolicy(pb.IfChanged_IF_CHANGED_KEEP)
+	return p.spec.GetFollow() != nil && (keepsState || p.newStreamColumns != nil)
 }
 
 // checkStreamQuery traces the current time through a stream's query, and checks the query if it reads groups.

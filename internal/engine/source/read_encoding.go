@@ -47,6 +47,15 @@ func NewUTF8Reader(in io.Reader, src *pb.Source) (io.Reader, error) {
 	return transform.NewReader(in, from.NewDecoder()), nil
 }
 
+// DecodeToUTF8 is like NewUTF8Reader, for text in memory.
+func DecodeToUTF8(text []byte, src *pb.Source) ([]byte, error) {
+	from, err := LookupEncoding(src.GetEncoding())
+	if err != nil || from == nil {
+		return text, err
+	}
+	return from.NewDecoder().Bytes(text)
+}
+
 // NewEncodingWriter returns a writer that converts UTF-8 to the named encoding. Closing it doesn't close the underlying
 // writer.
 func NewEncodingWriter(to io.Writer, name string) (io.WriteCloser, error) {

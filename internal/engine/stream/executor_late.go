@@ -3,7 +3,6 @@ package stream
 import (
 	"bytes"
 	"fmt"
-	"io"
 	"slices"
 	"time"
 
@@ -237,14 +236,11 @@ func (r *bundleRun) listRecords(chunks []sources.Chunk, skipped map[recordPlace]
 
 	spec := r.job.GetSpec().GetSource()
 	for i := 0; i < len(records) && spec.GetEncoding() != ""; i++ {
-		decoded, err := source.NewUTF8Reader(bytes.NewReader(records[i].text), spec)
+		decoded, err := source.DecodeToUTF8(records[i].text, spec)
 		if err != nil {
 			return nil, err
 		}
-		records[i].text, err = io.ReadAll(decoded)
-		if err != nil {
-			return nil, err
-		}
+		records[i].text = decoded
 	}
 	return records, nil
 }

@@ -5,12 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -129,7 +127,7 @@ func (l *leasedDriver) beginSchemaEvolution(columns []*workpb.Column) {
 	l.evolvedColumns = columns
 	l.hasSchemaChanged = true
 	if changed := changedColumns(l.job.GetPlan().GetColumns(), columns); len(changed) > 0 {
-		l.logAndSaveNote(note.SchemaChanged.New("columns", protocol.Truncate(declareColumns(changed), maxNoteBytes)))
+		l.logAndSaveNote(note.SchemaChanged.New("columns", protocol.Truncate(format.DeclareColumns(changed), maxNoteBytes)))
 	}
 }
 
@@ -138,15 +136,6 @@ func changedColumns(before, after []*workpb.Column) []*workpb.Column {
 	return slices.DeleteFunc(slices.Clone(after), func(c *workpb.Column) bool {
 		return format.FindColumn(before, c.GetName()).GetType() == c.GetType()
 	})
-}
-
-// declareColumns returns the value of --types that declares the columns.
-func declareColumns(columns []*workpb.Column) string {
-	var declarations []string
-	for _, c := range columns {
-		declarations = append(declarations, jobspec.QuoteIdentifierIfNeeded(c.GetName())+" "+c.GetType())
-	}
-	return strings.Join(declarations, ", ")
 }
 
 // logAndSaveNote logs a note at once, and keeps it for the job's summary.

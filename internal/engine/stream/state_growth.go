@@ -210,7 +210,7 @@ func (l *leasedDriver) growColumns(
 // checkChange returns why the columns can't change as a misfit needs, and remembers that refusal. It returns "" if they
 // can. As in a finite job, it may choose a DECIMAL if a DOUBLE would round some integers.
 func (l *leasedDriver) checkChange(columns []*workpb.Column, m *misfit) (refusal string, _ error) {
-	needed := declareColumns(m.changed)
+	needed := format.DeclareColumns(m.changed)
 	obstacle, err := l.findGrowthObstacle(format.WithColumns(columns, m.changed))
 	if obstacle == roundingObstacle {
 		m.changed = withExactDecimals(m.changed)
@@ -225,7 +225,7 @@ func (l *leasedDriver) checkChange(columns []*workpb.Column, m *misfit) (refusal
 
 // knownRefusal returns why the columns can't change in the given way, or "" if only findGrowthObstacle can tell.
 func (d *driver) knownRefusal(columns, changed []*workpb.Column) string {
-	if refusal, isKnown := d.growth.refusals[declareColumns(changed)]; isKnown {
+	if refusal, isKnown := d.growth.refusals[format.DeclareColumns(changed)]; isKnown {
 		return refusal
 	}
 	if refusal := checkFieldLimit(columns, changed); refusal != "" {
@@ -242,9 +242,9 @@ const maxDeclarationBytes = 600
 
 // explainRefusal returns the error for a record whose columns the stream can't adopt.
 func explainRefusal(changed []*workpb.Column, obstacle string) string {
-	declaration := declareColumns(changed)
+	declaration := format.DeclareColumns(changed)
 	if len(declaration) > maxDeclarationBytes { // JSON can hold the same values
-		declaration = declareColumns([]*workpb.Column{{Name: changed[0].GetName(), Type: "JSON"}})
+		declaration = format.DeclareColumns([]*workpb.Column{{Name: changed[0].GetName(), Type: "JSON"}})
 	}
 	return fmt.Sprintf("it needs other columns, but %s: declare them with %s, and start the stream over with another output; "+
 		"or select only the other columns", obstacle, note.FormatFlag("", "types", declaration))

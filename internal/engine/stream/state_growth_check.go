@@ -37,7 +37,7 @@ func checkFieldLimit(columns, changed []*workpb.Column) string {
 	}
 	remedy := "select only the columns that you need; or read whole records with --format lines"
 	if c := changed[0]; strings.Contains(c.GetType(), "STRUCT(") {
-		remedy = "declare its column with " + note.FormatFlag("", "types", declareColumns([]*workpb.Column{{Name: c.GetName(), Type: "JSON"}}))
+		remedy = "declare its column with " + note.FormatFlag("", "types", format.DeclareColumns([]*workpb.Column{{Name: c.GetName(), Type: "JSON"}}))
 	}
 	return fmt.Sprintf("it has a new field, but a stream grows to at most %d fields: %s", maxGrownFields, remedy)
 }

@@ -1,9 +1,7 @@
 package stream
 
 import (
-	"bytes"
 	"context"
-	"io"
 	"iter"
 	"slices"
 
@@ -125,10 +123,8 @@ func (d *driver) bytesBeforeRecord(chunk sources.Chunk, position int64) (n int64
 	// The position counts the bytes of the UTF-8 text, so convert one record after another.
 	for decoded := chunk.From; decoded < position && n < int64(len(chunk.Text)); {
 		record := chunk.Text[n:][:d.dialect.FirstRecordEnd(chunk.Text[n:], true)]
-		if text, err := source.NewUTF8Reader(bytes.NewReader(record), d.job.GetSpec().GetSource()); err == nil {
-			size, _ := io.Copy(io.Discard, text)
-			decoded += size
-		}
+		text, _ := source.DecodeToUTF8(record, d.job.GetSpec().GetSource()) // the reader has already decoded it
+		decoded += int64(len(text))
 		n += int64(len(record))
 	}
 	return n

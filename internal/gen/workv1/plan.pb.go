@@ -5572,7 +5572,7 @@ type SqlStep struct {
 	// the query needs.
 	Before []string `protobuf:"bytes,4,rep,name=before,proto3" json:"before,omitempty"`
 	// The JSON columns of which the query reads all fields; an empty name means the record itself. In
-	// these, a field that the schema lacks makes the record bad. A stream only notes it, also for CSV.
+	// these, a field that the schema lacks makes the record bad. A stream adds the field instead, if it can.
 	Members []string `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
 	// The tables that the query reads in addition to `batch`.
 	Tables []*Table `protobuf:"bytes,6,rep,name=tables,proto3" json:"tables,omitempty"`

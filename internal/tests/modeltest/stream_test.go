@@ -110,7 +110,7 @@ func (s *streamSequence) start(source string) {
 		defer close(s.hasEnded)
 		for commit := range s.client.Follow(s.ctx, s.jobID, nil, api.AllowPartial()) {
 			s.mu.Lock()
-			for _, row := range decodeStreamRows(string(commit.Data)) {
+			for _, row := range s.decodeRows(string(commit.Data)) {
 				key := fmt.Sprint(row[s.query.key])
 				if s.rows[key] != nil && row["n"] == nil {
 					s.repeated = append(s.repeated, key)
@@ -341,19 +341,24 @@ func (s *streamSequence) runBatchJob(records []streamRecord) map[string]streamRo
 	if result.Status != 0 {
 		s.Fatalf("the batch job has failed: %s", result.Stderr)
 	}
-	for _, row := range decodeStreamRows(result.Stdout) {
+	for _, row := range s.decodeRows(result.Stdout) {
 		rows[fmt.Sprint(row[s.query.key])] = row
 	}
 	return rows
 }
 
-// decodeStreamRows decodes JSON lines in such a way that a null equals a missing field, and 2 equals 2.0.
-func decodeStreamRows(lines string) (rows []streamRow) {
+// decodeRows decodes JSON lines in such a way that a null equals a missing field, and 2 equals 2.0.
+func (s *streamSequence) decodeRows(lines string) (rows []streamRow) {
 	decoder := json.NewDecoder(strings.NewReader(lines))
 	decoder.UseNumber()
 	for decoder.More() {
 		var row map[string]any
 		must.Do(decoder.Decode(&row))
+		// A CSV column that mixes huge integers with fractions is text if the sample shows both, and otherwise becomes a
+		// DECIMAL, in a batch job too. Either way, the values must be exact.
+		if serial, isText := row["serial"].(string); isText && s.format == "csv" {
+			row["serial"] = json.Number(serial)
+		}
 		rows = append(rows, normalizeJSON(row).(map[string]any))
 	}
 	return rows

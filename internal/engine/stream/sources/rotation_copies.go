@@ -106,7 +106,7 @@ func (t *tailer) isEarlierCopyOf(added newFile, s *soughtFragment) bool {
 		return false
 	}
 
-	hasSameStart := s.FingerprintBytes >= headBytes && slices.Contains(fileid.StartHashes(start), s.StartHash)
+	hasSameStart := s.FingerprintBytes >= identifyingBytes && slices.Contains(fileid.StartHashes(start), s.StartHash)
 	if s.tracked != nil && len(s.tracked.head) > 0 && !hasSameStart {
 		n := min(len(start), len(s.tracked.head))
 		hasSameStart = bytes.Equal(start[:n], s.tracked.head[:n])

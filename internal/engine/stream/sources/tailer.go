@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"io"
 	"maps"
 	"math"
 	"slices"
@@ -21,7 +20,7 @@ import (
 // This file follows files as they grow, as `tail -F` does. FileSource.Run alternates between two steps:
 //
 //  1. scanFiles (tailer_scan.go) lists the files, and matches them with the tracked files by key, so that a renamed
-//     file keeps its position. known_files.go decides what to do with an unknown key.
+//     file keeps its position. tailer_new_files.go decides what to do with an unknown key.
 //  2. readFiles reads what was appended to each tracked file, and delivers the complete records to the buffer.
 //
 // A tracked file is usually open. It is closed to save descriptors or at the end of a finite input, and is reopened
@@ -89,7 +88,7 @@ type tailedFile struct {
 	turnEndOffset  int64 // the position at which the file's current turn ends; 0 between turns
 
 	pathBeforeRotation string // the file's path before any log rotation
-	head               []byte // the first bytes that were read, up to headBytes; nil while the file is closed
+	head               []byte // the first bytes that were read, up to identifyingBytes; nil while the file is closed
 	headerBytes        int64  // the length of the text before the first record, if it is known before reading
 	needsSearch        bool   // the next listing must search the folder for the fragment's content
 	isOutsideInput     bool   // the file is missing, but a search has found it at the path in listing
@@ -271,8 +270,8 @@ func (t *tailer) readNextChunk(ctx context.Context, f *tailedFile) (grown bool, 
 	}
 
 	f.readOffset += int64(len(chunk))
-	if int64(len(f.head)) < min(f.readOffset, headBytes) && !t.source.IsFinite && !f.isCompressed() {
-		f.head, err = f.file.readRange(0, min(f.readOffset, headBytes))
+	if int64(len(f.head)) < min(f.readOffset, identifyingBytes) && !t.source.IsFinite && !f.isCompressed() {
+		f.head, err = f.file.readRange(0, min(f.readOffset, identifyingBytes))
 		if err != nil {
 			return false, err
 		}
@@ -335,11 +334,7 @@ func (f *tailedFile) readHeaderColumns(spec *pb.Source) error {
 		return err
 	}
 	_, header := f.format.ScanHeader(start, false)
-	text, err := source.NewUTF8Reader(bytes.NewReader(header), spec)
-	if err != nil {
-		return err
-	}
-	decoded, err := io.ReadAll(text)
+	decoded, err := source.DecodeToUTF8(header, spec)
 	if err != nil {
 		return err
 	}

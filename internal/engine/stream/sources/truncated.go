@@ -13,8 +13,8 @@ import (
 
 // This file detects that a followed file has lost its content, and reports the bytes that are gone for good.
 
-// headBytes is how much of a file's start identifies the file before it is read.
-const headBytes = 4 << 10
+// identifyingBytes is how much of a file's start identifies the file before it is read.
+const identifyingBytes = 4 << 10
 
 // hasLostContent reports whether a file was truncated or overwritten, as far as its size and its start show that.
 // Once reading has begun, readAppended compares the bytes before each chunk instead of the start.
@@ -66,7 +66,7 @@ func (t *tailer) rememberStart(f *tailedFile, file *fileReader) error {
 	if f.readOffset > 0 || f.isCompressed() {
 		return nil
 	}
-	start, err := file.readRange(0, min(f.listedSize, headBytes))
+	start, err := file.readRange(0, min(f.listedSize, identifyingBytes))
 	if err != nil {
 		return err
 	}

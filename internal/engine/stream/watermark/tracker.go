@@ -19,10 +19,6 @@ import (
 // clock must not make the records of all other machines late.
 const MaxFutureSkew = 10 * time.Second
 
-// historicalDataAge is the threshold for detecting a replay of old data. Records count as replayed if they are already
-// this old when they are written to the source.
-const historicalDataAge = time.Minute
-
 // MinTime is earlier than every real time.
 const MinTime = UnixMicros(-1 << 63)
 
@@ -100,8 +96,7 @@ func (t *Tracker) RecordWriteTime(maxEventTime UnixMicros, writtenAt time.Time) 
 func (t *Tracker) IdleTimeoutFor(fragment string) time.Duration {
 	maxEventTime, known := t.MaxEventTimes[fragment]
 	mayContinueReplay := known && maxEventTime != MinTime && !t.RotatedFiles[fragment]
-	isDataOld := t.NewestAgeAtWrite >= historicalDataAge
-	if t.ExtendIdleForOldData && mayContinueReplay && isDataOld {
+	if t.ExtendIdleForOldData && mayContinueReplay {
 		return max(t.IdleTimeout, t.NewestAgeAtWrite)
 	}
 	return t.IdleTimeout

@@ -60,18 +60,18 @@ func TestTracker_IdleWatermarkStartsAtNewestRecord(t *testing.T) {
 }
 
 func TestTracker_ExtendsIdleTimeoutOnlyForOldData(t *testing.T) {
-	for age, want := range map[time.Duration]time.Duration{30 * time.Second: time.Second, time.Hour: time.Hour} {
-		c := NewTracker(0, time.Second)
+	for age, want := range map[time.Duration]time.Duration{30 * time.Second: time.Minute, time.Hour: time.Hour} {
+		c := NewTracker(0, time.Minute)
 		c.ExtendIdleForOldData = true
 		c.RecordEventTime("empty", MinTime)
 		c.RecordEventTime("a", 100*second)
 		c.RecordWriteTime(100*second, time.Unix(100, 0).Add(age))
 		c.RecordEventTime("copy", second)
 		c.RecordWriteTime(second, time.Unix(1e6, 0))
-		if got := c.IdleTimeoutFor("copy"); got != want || c.IdleTimeoutFor("empty") != time.Second {
+		if got := c.IdleTimeoutFor("copy"); got != want || c.IdleTimeoutFor("empty") != time.Minute {
 			t.Errorf("records of the age %v may pause for %v, want %v", age, got, want)
 		}
-		if c.RotatedFiles = map[string]bool{"copy": true}; c.IdleTimeoutFor("copy") != time.Second {
+		if c.RotatedFiles = map[string]bool{"copy": true}; c.IdleTimeoutFor("copy") != time.Minute {
 			t.Errorf("with records of the age %v, a rotated file may pause for %v", age, c.IdleTimeoutFor("copy"))
 		}
 	}

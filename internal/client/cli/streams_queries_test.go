@@ -181,6 +181,8 @@ func TestStreamSQL_RefusesStoppedClock(t *testing.T) {
 		"SELECT count(*) AS n FROM input WHERE ts <= now()":                                             true,
 		"SELECT count(*) FILTER (ts <= current_timestamp) AS n FROM input":                              true,
 		"SELECT today() - ts::DATE AS days, count(*) FROM input GROUP BY days":                          true,
+		"SELECT count(*) FILTER (ts::DATE IN (today(), today() - 1)) AS n FROM input":                   true,
+		"SELECT sum(starts_with(ts::TEXT, today()::TEXT)::INT) AS n FROM input":                         true,
 		"SELECT DISTINCT ON (id, today()) * FROM input":                                                 true,
 		totals + " HAVING latest < now()":                                                               true,
 		"FROM input WHERE ts <= now();" + totals:                                                        true,
@@ -199,6 +201,19 @@ func TestStreamSQL_RefusesStoppedClock(t *testing.T) {
 		if (got.exitStatus != 0) != isRefused || (note.StoppedClock.FindIn(w.readNotesFromEvents("events")) != nil) != isRefused {
 			t.Errorf("%s: got %+v, want a refusal: %t", stages, got, isRefused)
 		}
+	}
+}
+
+func TestStreamSQL_GroupsByUnnestedTime(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, nil)
+	const times, count = "SELECT unnest(times) AS t FROM input", "SELECT time_bucket(INTERVAL 1 MINUTE, t) AS m, count(*) AS n FROM %s GROUP BY m"
+	for _, stages := range [][]string{
+		{"--sql", fmt.Sprintf(count, "("+times+")")},
+		{"--sql", times, "--sql", fmt.Sprintf(count, "input")},
+	} {
+		got := w.run(`{"times":["2026-01-01 00:00:01","2026-01-01 00:00:02"]}`, append([]string{"run", "--follow", "-"}, stages...)...)
+		w.want(got, 0, "m,n\n2026-01-01 00:00:00,2\n")
 	}
 }
 

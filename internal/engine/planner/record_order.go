@@ -90,7 +90,7 @@ func (b *stageBuilder) keepOrderForSink(ctx context.Context) error {
 		return err
 	}
 	return processor.Fatal("stage %s: a join or a subquery can put a change of a key before or after other changes of that key: "+
-		"read batch in place of input, and sort it, as in FROM batch LEFT JOIN … ORDER BY kafka_offset", stage)
+		"read batch in place of input, and sort it by the order of the changes, as in FROM batch LEFT JOIN … ORDER BY kafka_offset", stage)
 }
 
 // checkUnorderedStream refuses sink.unordered unless each record's results depend on that record alone.

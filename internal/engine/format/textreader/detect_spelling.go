@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 )
 
 // The reader doesn't convert dates such as "5 Apr 2026" or amounts such as "$9.75", and in JSON it converts no strings
@@ -123,9 +124,11 @@ func findDateFormat(value []byte, start string, parts [][]string, fits func(form
 }
 
 // amountShapePattern matches an amount without spaces, in which 0 stands for the number. Below, ¤ stands for the unit.
-var amountShapePattern = regexp.MustCompile(strings.ReplaceAll(
-	`^([-−]?¤?0¤?|¤[-−]0|¤?0¤?[-−]|0[-−]¤|\(¤?0¤?\)|¤\(0\)|\(0\)¤|\+¤0|\+0¤)$`,
-	"¤", `(\p{Sc}|%|(R|US|CA|A|NZ|HK)\$|EUR|USD|GBP|CHF)`))
+var amountShapePattern = sync.OnceValue(func() *regexp.Regexp {
+	return regexp.MustCompile(strings.ReplaceAll(
+		`^([-−]?¤?0¤?|¤[-−]0|¤?0¤?[-−]|0[-−]¤|\(¤?0¤?\)|¤\(0\)|\(0\)¤|\+¤0|\+0¤)$`,
+		"¤", `(\p{Sc}|%|(R|US|CA|A|NZ|HK)\$|EUR|USD|GBP|CHF)`))
+})
 
 // addAmount reports whether a value is a number with any sign and unit, and records how it is written.
 func (g *spellingGuess) addAmount(value []byte) bool {
@@ -148,7 +151,7 @@ func (g *spellingGuess) addAmount(value []byte) bool {
 	if hasSymbol {
 		shape := string(value[:start]) + "0" + string(value[end:])
 		if !slices.Contains(g.amountShapes, shape) {
-			if !amountShapePattern.MatchString(strings.Join(strings.Fields(shape), "")) {
+			if !amountShapePattern().MatchString(strings.Join(strings.Fields(shape), "")) {
 				return false
 			}
 			g.amountShapes = append(g.amountShapes, shape)

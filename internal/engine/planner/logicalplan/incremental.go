@@ -64,12 +64,12 @@ func (p *Plan) DependenceOnCurrentTime(
 	}), columns
 }
 
-// DecidesByCurrentTime reports whether a comparison or a grouping key depends on the current time. This includes the
+// DecidesByCurrentTime reports whether a Boolean or a grouping key depends on the current time. This includes the
 // conditions of CASE and of an aggregate's FILTER. The arguments are those of DependenceOnCurrentTime.
 func (p *Plan) DecidesByCurrentTime(table int, inputUsesClock []bool, isClock func(function string, arguments int) bool) (decides bool) {
 	reachesClock := p.newClockTracer(table, inputUsesClock, isClock)
 	p.newColumnUses(func(e jsonObject, in []columnID) {
-		if class := stringField(e, "expression_class"); class == "BOUND_COMPARISON" || class == "BOUND_BETWEEN" {
+		if stringField(objectField(e, "return_type"), "id") == "BOOLEAN" || isComparison(e) {
 			decides = decides || reachesClock(func(u *ColumnUses) { u.traceExpression(e, in, fieldUse{}) })
 		}
 	}).traceResult()
@@ -77,6 +77,12 @@ func (p *Plan) DecidesByCurrentTime(table int, inputUsesClock []bool, isClock fu
 	return decides || p.root.anyInSubtree(func(o *operator) bool {
 		return reachesClock(func(u *ColumnUses) { u.traceAsComputed(slices.Concat(o.groupingSets...)) })
 	})
+}
+
+// isComparison reports whether an expression compares values. The plan gives no type for such expressions.
+func isComparison(e jsonObject) bool {
+	class := stringField(e, "expression_class")
+	return class == "BOUND_COMPARISON" || class == "BOUND_BETWEEN"
 }
 
 // newClockTracer returns a function that reports whether a trace encounters a clock function, or an input column that

@@ -44,7 +44,7 @@ func isClockCall(n node) bool {
 type ClockUse struct {
 	// InCondition means that a WHERE or join condition depends on the time.
 	InCondition bool
-	// InDecision means that any comparison, or a key of a GROUP BY, a DISTINCT or a window function, depends on the time.
+	// InDecision means that any Boolean, or a key of a GROUP BY, a DISTINCT or a window function, depends on the time.
 	InDecision bool
 	// InResultColumns marks the result columns that are computed from the time.
 	InResultColumns []bool

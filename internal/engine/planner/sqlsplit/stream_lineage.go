@@ -189,7 +189,7 @@ func (sp *splitter) traceFirstColumn(ctx context.Context, query node) node {
 		return nil
 	}
 	e := selects[len(selects)-1].output.columns[0].inputExpr
-	if anyNode(e, isVolatile) || anyNode(e, isClass("SUBQUERY")) {
+	if !hasOneValuePerRecord(e) || anyNode(e, isClass("SUBQUERY")) {
 		return nil
 	}
 

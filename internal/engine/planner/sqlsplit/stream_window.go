@@ -170,7 +170,7 @@ func (w *TimeWindow) HasSameEventTime(other *TimeWindow) bool {
 // windowIdentifiedBy checks whether e, an expression over the input, identifies a time window. If so, it returns the
 // window, and a function that recomputes the window's start from the value of e. Otherwise the window is nil.
 func (sp *splitter) windowIdentifiedBy(ctx context.Context, e node) (*TimeWindow, func(string) string) {
-	if bucket := innermostOperand(e); isColumnTimeBucket(bucket) && !anyNode(bucket, isVolatile) {
+	if bucket := innermostOperand(e); isColumnTimeBucket(bucket) && hasOneValuePerRecord(bucket) {
 		w, samples := sp.windowFromBucketCall(ctx, bucket)
 		if start := sp.invertToWindowStart(ctx, e, samples); start != nil {
 			return w, start
@@ -202,6 +202,11 @@ func (sp *splitter) windowIdentifiedBy(ctx context.Context, e node) (*TimeWindow
 		w.TimeOrigin.IsTimeLost = true
 	}
 	return w, start
+}
+
+// hasOneValuePerRecord reports whether an expression can be evaluated on its own, and gives the value that the query sees.
+func hasOneValuePerRecord(e node) bool {
+	return !anyNode(e, func(n node) bool { return isVolatile(n) || functionName(n) == "unnest" })
 }
 
 // checkPartitionedByKey returns an error if a query combines records with different keys. The key arguments are

@@ -281,7 +281,7 @@ var (
 	SkippedLinks      = defineKind("skipped_links", Warning, "skipped $links, the first because $reason")
 	SkippedSpecial    = defineKind("skipped_special", Warning, "skipped $files $file")
 	SkippedCompressed = defineKind("skipped_compressed", Warning,
-		"skipped $files, such as $file: a stream doesn't read them, so compress a log only after it was read (delaycompress); "+
+		"skipped $files, such as $file, except for logs that were rotated after the stream began to follow them; "+
 			"a separate job with $1 reads all input", addFlag("until", "now"))
 	RowSecurity = defineKind("row_security", Warning,
 		"row-level security may hide rows of $name from the user $user ($reason): to read all rows, connect as a user with BYPASSRLS; "+

@@ -15,12 +15,13 @@ import (
 // A stream's input may be the output of another job, which may replace its part files by writing new totals or by an
 // overwrite. The new files have new names, so they would look like additional records. As in an incremental job, the
 // sign of a replacement is that the folder's bookmark marker has another edition, or, without a marker, that all known
-// part files of the folder are gone.
+// part files of a partition, or of the whole output, are gone.
 
 // partFolder describes a folder that has new part files.
 type partFolder struct {
 	name         string   // the folder's name for the user
 	outputFolder string   // the folder above any partition folders
+	outputName   string   // the output folder's name for the user
 	editions     []string // the editions in the markers of the output folder
 	// isCommitting means that the folder may have both old and new files, so its new files must wait.
 	isCommitting bool
@@ -64,6 +65,7 @@ func (t *tailer) inspectPartFolder(ctx context.Context, part newFile) (*partFold
 	options := source.Options{Roots: t.source.DataRoots}
 	outputFolders := source.PossibleOutputFolders(part.path)
 	folder := &partFolder{name: location.Dir(part.listing.GetName()), outputFolder: outputFolderOf(part.path)}
+	folder.outputName = outputFolderOf(part.listing.GetName())
 	folder.isCommitting = !t.source.IsFinite && options.HasUnfinishedCommit(ctx, outputFolders)
 
 	for _, path := range outputFolders {
@@ -88,7 +90,9 @@ func (t *tailer) findReplacedFolder(folders map[string]*partFolder, currentPath 
 		}
 	}
 
+	// Both maps have entries only for the folders that have known part files.
 	keepsKnownPart := map[*partFolder]bool{}
+	outputKeepsKnownPart := map[*partFolder]bool{}
 	for id, known := range t.buffer.allKnownFiles().Files {
 		known = known.movedBy(currentPath)
 		path := known.lastPath()
@@ -100,11 +104,20 @@ func (t *tailer) findReplacedFolder(folders map[string]*partFolder, currentPath 
 			if t.source.AddsReplacedParts {
 				t.buffer.updateKnownFile(id, func(known *KnownFile) { known.Edition = "" })
 			}
-		case own != nil && !keepsKnownPart[own]:
-			keepsKnownPart[own] = known.Edition != "" || !known.IsMissing && t.stillExists(known)
+		case !outputKeepsKnownPart[output] || own != nil && !keepsKnownPart[own]:
+			isKept := known.Edition != "" || !known.IsMissing && t.stillExists(known)
+			outputKeepsKnownPart[output] = outputKeepsKnownPart[output] || isKept
+			if own != nil {
+				keepsKnownPart[own] = keepsKnownPart[own] || isKept
+			}
 		}
 	}
 
+	for output, keeps := range outputKeepsKnownPart {
+		if !keeps {
+			name = output.outputName
+		}
+	}
 	for folder, keeps := range keepsKnownPart {
 		if !keeps && !folder.isCommitting {
 			name = folder.name

@@ -21,7 +21,7 @@ import (
 //     It continues in the file that is found, whether or not that file matches the input's pattern.
 //  2. A fragment that isn't found has ended. If it is known to have unread bytes, source.on_gap applies.
 //  3. Rotated logs that are newer than all known fragments were written and rotated between two listings. They become
-//     new fragments, unless they only repeat other files (rotation_copies.go).
+//     new fragments (rotation_missed.go), unless they only repeat other files (rotation_copies.go).
 
 // soughtFragment is a known fragment whose file may have left the input.
 type soughtFragment struct {
@@ -64,8 +64,9 @@ func (s *soughtFragment) isFinishedIn(c *candidateFile) bool {
 
 // rotatedLog is a log that may have been rotated, with the fragments that have been its content.
 type rotatedLog struct {
-	path   string
-	sought []*soughtFragment
+	path      string
+	fragments []*soughtFragment
+	sought    []*soughtFragment // the fragments whose files are not in the listing
 	// modifiedAt and foundAt are the latest such times of the log's known files; see KnownFile.
 	modifiedAt, foundAt int64
 	// isInput is false if the stream has only read files with names such as data.csv.1, which may be no log at all.
@@ -183,6 +184,7 @@ func (s *rotationSearch) findChangedLogs(currentPath func(string) string) []*rot
 
 // add records a known fragment of the log, and seeks it unless its file is in the listing.
 func (log *rotatedLog) add(fragment *soughtFragment) {
+	log.fragments = append(log.fragments, fragment)
 	log.modifiedAt = max(log.modifiedAt, fragment.ModifiedAt)
 	log.foundAt = max(log.foundAt, fragment.FoundAt)
 	log.isInput = log.isInput || fragment.lastPath() == log.path
@@ -214,12 +216,12 @@ func (s *rotationSearch) followLogs(folder string, logs []*rotatedLog) error {
 
 	for _, log := range logs {
 		s.addEarlierCopies(log, othersByLog[log.path])
-		s.addMissedGenerations(log, othersByLog[log.path])
 		for _, fragment := range log.sought {
 			if err := s.continueOrEnd(fragment); err != nil {
 				return err
 			}
 		}
+		s.addMissedGenerations(log, othersByLog[log.path])
 	}
 	return nil
 }
@@ -227,8 +229,8 @@ func (s *rotationSearch) followLogs(folder string, logs []*rotatedLog) error {
 // continueOrEnd makes a fragment continue in the file in which it was found, or else ends it.
 func (s *rotationSearch) continueOrEnd(fragment *soughtFragment) error {
 	f, c := fragment.tracked, fragment.foundIn
-	if fragment.isContinuedInFull() && c != nil && pathBeforeRotation(c.path) != fragment.logPath() {
-		c = nil // the old file is only a backup, such as an editor leaves
+	if fragment.isContinuedInFull() && c != nil && s.isBackup(c, fragment) {
+		c = nil
 	}
 
 	switch {
@@ -324,34 +326,6 @@ func (s *rotationSearch) wasReplacedInPlace(fragment *soughtFragment) bool {
 	}
 	_, err := s.source.DataRoots.Stat(fragment.lastPath()) // an empty file isn't listed
 	return err == nil
-}
-
-// addMissedGenerations follows the rotated files of a log that are newer than all that the stream knows.
-func (s *rotationSearch) addMissedGenerations(log *rotatedLog, others []*candidateFile) {
-	// Modification times are coarse, so prefer the order of the names if a known fragment was found under such a name.
-	var newestKnown []int64
-	for _, fragment := range log.sought {
-		if c := fragment.foundIn; c != nil {
-			generation, _ := logGeneration(c.path, log.path)
-			newestKnown = slices.MaxFunc([][]int64{newestKnown, source.RotationSortKey(generation)}, slices.Compare)
-		}
-	}
-
-	for _, c := range others {
-		generation, isCertain := logGeneration(c.path, log.path)
-		modifiedAt := c.listing.GetModifiedUnixNanos()
-		isNewer := isCertain && log.foundAt > 0 && modifiedAt > max(log.modifiedAt, log.foundAt)
-		if newestKnown != nil {
-			isNewer = slices.Compare(source.RotationSortKey(generation), newestKnown) > 0 && modifiedAt >= log.modifiedAt
-		}
-		if !isNewer || !log.isInput || c.isTaken || c.isListed {
-			continue
-		}
-		if live, isListed := s.listedByPath[log.path]; !isListed || !s.mayBeCopyOf(c.newFile, live) {
-			c.isTaken = true
-			s.follow(c, log.path).isFinal = c.isCompressed()
-		}
-	}
 }
 
 // nameForUser returns a path as a listing would spell it.

@@ -1,6 +1,7 @@
 package sources
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"io/fs"
@@ -24,7 +25,9 @@ type candidateFile struct {
 	newFile
 	isListed    bool     // the file matches the input's pattern
 	startHashes []uint64 // see fileid.StartHashes
-	isTaken     bool     // the file contains a sought fragment
+	// firstLineBytes is the length of the first line or the header, whichever is longer, up to fileid.HeadBytes.
+	firstLineBytes int64
+	isTaken        bool // the file contains a sought fragment
 }
 
 // maxFolderSearches is how often a folder is searched if it changes during each search.
@@ -47,18 +50,33 @@ func (s *rotationSearch) searchFolder(folder string, logs []*rotatedLog) (candid
 		return time.Time{}
 	}
 
+	links := s.findLinkedLogs(logs)
+	describeFiles := func() map[string]string {
+		inodes := s.describeLogFiles(folder, logs)
+		for targetFolder, linked := range links {
+			maps.Copy(inodes, s.describeLogFiles(targetFolder, linked.targets))
+		}
+		return inodes
+	}
+
 	for range maxFolderSearches {
 		before := modifiedAt()
-		logFiles := s.describeLogFiles(folder, logs)
+		logFiles := describeFiles()
 		candidates, err = s.listCandidates(folder, logs)
 		if err != nil {
 			return nil, err
 		}
+		behindLinks, err := s.listCandidatesBehindLinks(links)
+		if err != nil {
+			return nil, err
+		}
+		candidates = append(candidates, behindLinks...)
+		slices.SortStableFunc(candidates, func(a, b *candidateFile) int { return compareAge(a.newFile, b.newFile) })
 		matchByKey(sought, candidates)
 		s.matchByContent(sought, candidates)
 
 		// A rotation outdates the listing, and may have hidden a file from the search.
-		if !maps.Equal(logFiles, s.describeLogFiles(folder, logs)) || s.isListingOutdated(folder, logs) {
+		if !maps.Equal(logFiles, describeFiles()) || s.isListingOutdated(folder, logs) {
 			return nil, errRenamedDuringListing
 		}
 		if modifiedAt().Equal(before) {
@@ -110,7 +128,7 @@ func (s *rotationSearch) isListingOutdated(folder string, logs []*rotatedLog) bo
 	})
 }
 
-// listCandidates returns the files of a folder that may contain the sought fragments or later ones, oldest first.
+// listCandidates returns the files of a folder that may contain the sought fragments or later ones.
 func (s *rotationSearch) listCandidates(folder string, logs []*rotatedLog) (candidates []*candidateFile, _ error) {
 	entries, err := s.source.DataRoots.ReadDir(folder)
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
@@ -142,8 +160,6 @@ func (s *rotationSearch) listCandidates(folder string, logs []*rotatedLog) (cand
 			candidates = append(candidates, c)
 		}
 	}
-
-	slices.SortStableFunc(candidates, func(a, b *candidateFile) int { return compareAge(a.newFile, b.newFile) })
 	return candidates, nil
 }
 
@@ -193,10 +209,12 @@ func (s *rotationSearch) describeCandidate(path string, info fs.FileInfo) *candi
 	if err != nil {
 		return nil
 	}
+	firstLine, _, _ := bytes.Cut(start, []byte{'\n'})
 	return &candidateFile{
-		newFile:     newFile{listing: listing, path: path, fileKey: key, size: file.readableBytes(listing)},
-		isListed:    s.isKeyListed[key],
-		startHashes: fileid.StartHashes(start),
+		firstLineBytes: int64(max(len(firstLine)+1, s.headerLength(start))),
+		newFile:        newFile{listing: listing, path: path, fileKey: key, size: file.readableBytes(listing)},
+		isListed:       s.isKeyListed[key],
+		startHashes:    fileid.StartHashes(start),
 	}
 }
 
@@ -245,6 +263,10 @@ func (s *rotationSearch) mayBeRotatedTo(fragment *soughtFragment, c *candidateFi
 	if isTooOld || fragment.isContinuedInFull() || c.path == fragment.lastPath() {
 		return false
 	}
+	if fragment.isOnlyFirstLineOf(c) {
+		isPutBack := fragment.hasUnreadBytes() && c.size == fragment.SeenBytes
+		return isPutBack || isRotationName(c.path, fragment.logPath())
+	}
 	if slices.Contains(namesBeforeRotation(c.path), fragment.logPath()) {
 		return true
 	}
@@ -252,6 +274,12 @@ func (s *rotationSearch) mayBeRotatedTo(fragment *soughtFragment, c *candidateFi
 		return false
 	}
 	return fragment.hasUnreadBytes() || fragment.SeenBytes > 0 && s.wasReplacedInPlace(fragment)
+}
+
+// isOnlyFirstLineOf reports whether the fragment's fingerprint covers no more of a file than its header or first line,
+// which many files may share.
+func (s *soughtFragment) isOnlyFirstLineOf(c *candidateFile) bool {
+	return s.FingerprintBytes <= c.firstLineBytes
 }
 
 // beginsWith reports whether a file begins with a fragment's content. For a finished log that was compressed, the start

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/source"
@@ -19,36 +20,104 @@ import (
 // it counts as a file of its own, as it does for a batch job.
 const copyGracePeriod = time.Minute
 
+// pendingCopy is a new file that waits for the truncation of the log whose start it repeats.
+type pendingCopy struct {
+	name    string
+	since   time.Time
+	log     listingEntry
+	tracked *tailedFile // the log's fragment; nil if the log is new too
+}
+
 // withoutPendingCopies removes the new files that may be copies of a log that is about to be truncated. Later listings
 // find them again.
-func (t *tailer) withoutPendingCopies(inputs *source.InputFolderSet, newFiles []newFile) []newFile {
-	foundAt := t.pendingCopiesFoundAt
-	t.pendingCopiesFoundAt = map[listedFile]time.Time{}
+func (t *tailer) withoutPendingCopies(inputs *source.InputFolderSet, newFiles []newFile) ([]newFile, error) {
+	if err := t.reportVanishedCopies(); err != nil {
+		return nil, err
+	}
+	earlier := t.pendingCopies
+	t.pendingCopies = map[listedFile]pendingCopy{}
 	if len(newFiles) == 0 || t.source.IsFinite {
-		return newFiles
+		return newFiles, nil
 	}
 
 	listedByPath := t.listingByKnownPath(inputs)
 	return slices.DeleteFunc(newFiles, func(added newFile) bool {
-		isNewInInput := added.continuedID == "" && added.formerPath == "" && added.skippedBytes == 0
-		isPending := isNewInInput && slices.ContainsFunc(namesBeforeRotation(added.path), func(path string) bool {
-			// Two files that appear together may just be equal, unless the name is clearly that of a rotated log.
-			log, isListed := listedByPath[path]
-			_, isRotated := logGeneration(added.path, path)
-			return isListed && (isRotated || t.filesByKey[log.fileKey] != nil) && t.mayBeCopyOf(added, log)
-		})
-		if !isPending {
+		log, isCopy := t.findCopiedLog(added, listedByPath)
+		if !isCopy {
 			return false
 		}
 
 		version := listedFile{added.size, added.listing.GetModifiedUnixNanos(), added.fileKey}
-		since, isKnown := foundAt[version]
-		if !isKnown {
-			since = time.Now()
+		pending := pendingCopy{name: added.listing.GetName(), since: time.Now(), log: log, tracked: t.filesByKey[log.fileKey]}
+		if known, isKnown := earlier[version]; isKnown {
+			pending.since = known.since
 		}
-		t.pendingCopiesFoundAt[version] = since
-		return time.Since(since) < copyGracePeriod
-	})
+		if time.Since(pending.since) >= copyGracePeriod {
+			return false
+		}
+		t.pendingCopies[version] = pending
+		return true
+	}), nil
+}
+
+// findCopiedLog returns the listed log of which a new file may be a copy, judging by its name and its content.
+func (t *tailer) findCopiedLog(added newFile, listedByPath map[string]listingEntry) (_ listingEntry, found bool) {
+	if added.continuedID != "" || added.formerPath != "" || added.skippedBytes > 0 {
+		return listingEntry{}, false
+	}
+	for _, path := range namesBeforeRotation(added.path) {
+		// Two files that appear together may just be equal, unless the name is clearly that of a rotated log.
+		log, isListed := listedByPath[path]
+		_, isCertain := logGeneration(added.path, path)
+		isLikely := isRotationName(added.path, path) || strings.HasPrefix(added.path, path)
+		hasNameOfCopy := isCertain || isLikely && t.filesByKey[log.fileKey] != nil
+		if isListed && hasNameOfCopy && t.mayBeCopyOf(added, log) {
+			return log, true
+		}
+	}
+	return listingEntry{}, false
+}
+
+// reportVanishedCopies applies source.on_gap to the pending copies that have left the input although their logs weren't
+// truncated. They were files of their own, whose records nobody has read.
+func (t *tailer) reportVanishedCopies() error {
+	if len(t.pendingCopies) == 0 {
+		return nil
+	}
+	isKeyListed := map[string]bool{}
+	for _, entry := range t.lastListing {
+		isKeyListed[entry.fileKey] = true
+	}
+
+	for version, pending := range t.pendingCopies {
+		if isKeyListed[version.fileKey] || t.wasLogTruncated(pending) {
+			continue
+		}
+		if err := t.applyGapPolicy(pending.name, version.size); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// wasLogTruncated reports whether the path of a pending copy's log has other content now.
+func (t *tailer) wasLogTruncated(pending pendingCopy) bool {
+	path := pending.log.listing.GetPath()
+	info, err := t.source.DataRoots.Stat(path)
+	if err != nil {
+		return false
+	}
+	wasOverwritten := pending.tracked != nil && pending.tracked.isOverwritten
+	return wasOverwritten || info.Size() < pending.log.size || t.lastListing[path].fileKey != pending.log.fileKey
+}
+
+// isBackup reports whether the old file of a fragment is a backup, such as an editor leaves, so that the fragment
+// continues in its successor. Otherwise the file was rotated, and the successor merely begins alike.
+func (t *tailer) isBackup(old *candidateFile, fragment *soughtFragment) bool {
+	if isRotationName(old.path, fragment.logPath()) {
+		return false
+	}
+	return old.path == fragment.lastPath()+"~" || t.repeatsStartOfFile(old.newFile, *fragment.successor)
 }
 
 // mayBeCopyOf reports whether a file repeats the start of a listed log. That can't be ruled out if the log has been
@@ -91,6 +160,16 @@ func (t *tailer) repeatsStartOf(added newFile, other *fileReader) bool {
 	}
 	matches, err := fileid.MatchesFingerprint(other.content(), fingerprint)
 	return matches && err == nil
+}
+
+// repeatsStartOfFile is like repeatsStartOf, but opens the other file.
+func (t *tailer) repeatsStartOfFile(added, other newFile) bool {
+	file, _, err := t.source.openAnyFile(other.listing, true)
+	if file == nil || err != nil {
+		return false
+	}
+	defer file.Close()
+	return t.repeatsStartOf(added, file)
 }
 
 // isEarlierCopyOf reports whether a file is a copy that lacks the last lines that were read from a fragment. The

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/source"
 )
 
 // namesBeforeRotation returns the paths from which any kind of rotation may have derived a path, by adding text before
@@ -48,4 +49,16 @@ func logGeneration(path, log string) (generation string, isCertain bool) {
 		return "", false
 	}
 	return match[1], isAppended && (extension != "" || added[0] == '.')
+}
+
+// isRotationName reports whether a path is named like a rotated file of a log, as app.log.1, app-20270105.log and
+// app-1.log.gz are. Names such as app-1.log and app_rejected.log are just as likely to belong to other data.
+func isRotationName(path, log string) bool {
+	generation, isCertain := logGeneration(path, log)
+	if generation == "" {
+		return false
+	}
+	_, plain := jobspec.CutCompressionSuffix(path)
+	isDate := source.RotationSortKey(generation)[0] > 0
+	return isCertain || isDate || plain != path
 }

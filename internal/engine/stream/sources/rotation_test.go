@@ -173,8 +173,8 @@ func TestRotation_FindsOldFileUnderAnyName(t *testing.T) {
 	for style, rotate := range rotationStyles {
 		synctest.Test(t, func(t *testing.T) {
 			f := followPattern(t, "app.log")
-			f.write("app.log", 0, "1\n")
-			f.expectOnly("1")
+			f.write("app.log", 0, "0\n1\n")
+			f.expectOnly("0 1")
 			f.stop()
 			f.write("app.log", os.O_APPEND, "2\n")
 			rotate(f, "app.log", "saved by "+style)

@@ -44,9 +44,9 @@ type tailer struct {
 	openFileBudget  int                     // how many files may be open
 	lastListing     map[string]listingEntry // the last listing, by path
 
-	pendingCopiesFoundAt map[listedFile]time.Time // see withoutPendingCopies
-	hasListedOnce        bool                     // the first listing is complete
-	isFormatUnknown      bool                     // the stream isn't planned yet, and the tailer only lists files
+	pendingCopies   map[listedFile]pendingCopy // see withoutPendingCopies
+	hasListedOnce   bool                       // the first listing is complete
+	isFormatUnknown bool                       // the stream isn't planned yet, and the tailer only lists files
 }
 
 func (s *FileSource) newTailer(format TextFormat, from Positions, to *Buffer) *tailer {

@@ -74,8 +74,11 @@ func (t *tailer) trackNewFiles(
 	if newFiles, err = t.followRotations(inputs, newFiles, currentPath); err != nil {
 		return nil, err
 	}
+	if newFiles, err = t.withoutPendingCopies(inputs, newFiles); err != nil {
+		return nil, err
+	}
 
-	for _, added := range t.withoutPendingCopies(inputs, newFiles) {
+	for _, added := range newFiles {
 		if err := t.trackNewFile(added); err != nil {
 			return nil, err
 		}

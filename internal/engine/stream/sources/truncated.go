@@ -99,12 +99,20 @@ func (t *tailer) reportGap(id, name string, end int64) error {
 	if unread <= 0 {
 		return nil
 	}
+	if err := t.applyGapPolicy(name, unread); err != nil {
+		return err
+	}
+	t.buffer.updateKnownFile(id, func(known *KnownFile) { known.SeenBytes = end })
+	return nil
+}
+
+// applyGapPolicy fails because unread bytes of a file are gone, or adds a note if source.on_gap allows that.
+func (t *tailer) applyGapPolicy(name string, unread int64) error {
 	values := []string{"file", name, "bytes", note.FormatCount(unread, "byte")}
 	if t.source.Spec.GetOnGap() != pb.Gap_GAP_SKIP {
 		return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.FileGap.New(values...))
 	}
 	t.buffer.AddNote(note.SkippedFileGap.New(values...))
-	t.buffer.updateKnownFile(id, func(known *KnownFile) { known.SeenBytes = end })
 	return nil
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
@@ -141,7 +142,11 @@ func (s *inputSender) sendEntry(ctx context.Context, entry state.OutputSpan) err
 func (s *inputSender) describeLostRecords(entry state.OutputSpan, ranges state.ProducerRanges, damage *inputDamageError) string {
 	var lost []string
 	for _, r := range ranges {
-		if from := max(r.GetFrom(), damage.intactPositions[r.GetProducer()]); from < r.GetTo() {
+		switch from := max(r.GetFrom(), damage.intactPositions[r.GetProducer()]); {
+		case from >= r.GetTo(): // all of them are intact
+		case r.GetProducer() == protocol.StdinProducer:
+			lost = append(lost, fmt.Sprintf("of producer %q", r.GetProducer()))
+		default:
 			lost = append(lost, fmt.Sprintf("of producer %q from position %d to %d", r.GetProducer(), from, r.GetTo()))
 		}
 	}

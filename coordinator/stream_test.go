@@ -809,6 +809,22 @@ func TestReadInput_NamesDamagedRecords(t *testing.T) {
 	}
 }
 
+// The command advances its position by a random step, so only the bytes identify its records.
+func TestReadInput_OmitsPositionsOfCommand(t *testing.T) {
+	s := store.NewMemory()
+	withCoordinator(t, durableConfig(s, firstAddress), func(w *testCoordinator) {
+		d := w.attachStreamWorker("w1").startStream(takesAppends)
+		lines := numberedLines(0, 200_000)
+		must.OK(w, must.Get(w.client.Producer(w.ctx, d.id, "stdin")).Append(w.ctx, []byte(lines), 7654321))
+		changeInputObject(w, s, func(data []byte) []byte { return data[:0] })
+
+		lost := fmt.Sprintf(`bytes 0 to %d of the input (those of producer "stdin")`, len(lines))
+		if _, err := d.readInput(w, 0); err == nil || !strings.Contains(err.Error(), lost) {
+			w.Errorf("got %v, want %s", err, lost)
+		}
+	})
+}
+
 // The appends before the damage are still read, so they must not be sent again.
 func TestReadInput_NamesOnlyDamagedPartOfSpill(t *testing.T) {
 	s := store.NewMemory()

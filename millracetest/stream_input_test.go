@@ -121,6 +121,12 @@ func TestAppend_PartOfRecordIsNoRow(t *testing.T) {
 	const json, csv = `format: FORMAT_JSON types: "id BIGINT"`, "format: FORMAT_CSV"
 	const order = "{\n \"id\": 2,\n \"parts\": [\n  {\"id\": 99}\n ]\n}"
 	type call struct{ producer, data string }
+	eachLine := func(text string) (calls []call) {
+		for line := range strings.Lines(text) {
+			calls = append(calls, call{"a", line})
+		}
+		return calls
+	}
 	for name, c := range map[string]struct {
 		source string
 		calls  []call
@@ -139,6 +145,26 @@ func TestAppend_PartOfRecordIsNoRow(t *testing.T) {
 		},
 		"a quote that stays open": {
 			csv, []call{{"a", "id,s\n1,x\n"}, {"a", "2,\"open\n"}, {"a", "3,x\n4,\"y\"\n"}}, "1 3 4", []string{"2,\"open"},
+		},
+		"JSON in three calls": {
+			json, []call{{"a", "{\"id\":2,\"parts\":[\n"}, {"a", "{\"id\":99}\n"}, {"b", "{\"id\":1}\n"}, {"a", "]}\n{\"id\":3}\n"}},
+			"1 3", []string{`{"id":2,"parts":[`, `{"id":99}`, "]}"},
+		},
+		"JSON that is open after an object": {
+			json, []call{{"a", "{\"id\":1}\n{\"parts\":[{}\n"}, {"a", ",\n"}, {"a", "{\"id\":99}\n"}, {"a", "]}\n"}},
+			"1", []string{`{"parts":[{}`, ",", `{"id":99}`, "]}"},
+		},
+		"indented JSON line by line": {"", eachLine(order + "\n{\"id\":3}\n"), "3", strings.Split(order, "\n")},
+		"JSON that stays open": {
+			json, eachLine("{\"id\":\n{\"id\":1}\n{\"id\":2}\n{\"id\":\"cut\n{\"id\":3}\n"), "2 3", []string{`{"id":`, `{"id":1}`, `{"id":"cut`},
+		},
+		"CSV in three calls": {
+			csv, eachLine("id,s\n1,x\n2,\"hello\n98,inner\n99,\"\"in\"\"\nend\"\n3,x\n"),
+			"1 3", []string{`2,"hello`, "98,inner", `99,""in""`, `end"`},
+		},
+		"a quote that stays open among unquoted records": {
+			csv, eachLine("id,s\n1,x\n2,\"open\n" + strings.Repeat("3,x\n", 10) + "4,x\n5,x\n"),
+			"1 4 5", append(slices.Repeat([]string{"3,x"}, 10), `2,"open`),
 		},
 		"an open quote first": {csv, []call{{"a", "\"open\n"}, {"b", "id,s\n1,x\n"}}, "1", []string{`"open`}},
 		"a long record": {
@@ -186,6 +212,50 @@ func TestAppend_EachProducerHasItsOwnHeader(t *testing.T) {
 	}
 }
 
+func TestAppend_HeaderIsNoRow(t *testing.T) {
+	cluster := startCluster(t, millracetest.Config{SQL: true})
+	for _, isPlannedFirst := range []bool{true, false} {
+		job := submitQuery(t, cluster, "FROM input", "format: FORMAT_CSV")
+		job.appendAs("a", "payer,payee,note\nann,bob,1\n")
+		if isPlannedFirst {
+			must.Get(job.nextCommit())
+		}
+		job.appendAs("renamed", "to,from,note\nbob,ann,9\n")
+		job.appendAs("together", "starting up\npayee,payer,note\nbob,ann,2\n")
+		job.appendAs("apart", "ready\n")
+		job.appendAs("apart", "set\npayee,payer,note\n")
+		job.appendAs("apart", "bob,ann,3\n")
+		job.appendAs("both", "go\n")
+		job.appendAs("both", "to,from,note\nbob,ann,8\n")
+		job.wantOutcome("ann,bob,1 ann,bob,2 ann,bob,3",
+			"to,from,note", "bob,ann,9", "starting up", "ready", "set", "go", "to,from,note", "bob,ann,8")
+	}
+}
+
+func TestRetry_DeclaresColumnThatFirstRecordsLack(t *testing.T) {
+	for name, c := range map[string]struct{ query, first, second, advice, types, rows string }{
+		"CSV":         {"SELECT id, w", "id,v\n1,x\n", "id,v,w\n2,y,z\n", "--types 'paid DOUBLE'", "w VARCHAR", "1, 2,z"},
+		"nested JSON": {"SELECT n.p, n.q", "{\"n\":{\"p\":1}}\n", "{\"n\":{\"p\":2,\"q\":3}}\n", "STRUCT(", "n STRUCT(p BIGINT, q BIGINT)", "1, 2,3"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			job := submitQuery(t, startCluster(t, millracetest.Config{SQL: true}), c.query+" FROM input", "")
+			job.appendAs("a", c.first)
+			job.waitUntil(pb.JobState_JOB_STATE_FAILED)
+			for status := range job.client.Watch(t.Context(), job.id) {
+				if failure := status.GetFailure().String(); !strings.Contains(failure, c.advice) {
+					t.Errorf("the failure lacks the advice %q: %s", c.advice, failure)
+				}
+				break
+			}
+
+			must.OK(t, job.retryWith(`types: "`+c.types+`"`))
+			job.appendAs("b", c.second)
+			job.wantOutcome(c.rows)
+		})
+	}
+}
+
 // A new driver reads neither the header nor the rejected record again.
 func TestAppend_ProducersHeaderOutlastsDriver(t *testing.T) {
 	cluster := startCluster(t, millracetest.Config{SQL: true})
@@ -203,8 +273,9 @@ func TestAppend_ProducersHeaderOutlastsDriver(t *testing.T) {
 	must.Get(cluster.Client.Cancel(t.Context(), job.id, ""))
 	job.waitUntil(pb.JobState_JOB_STATE_CANCELLED)
 	must.Get(cluster.Client.Retry(t.Context(), job.id))
-	job.appendAs("b", "bob,ann\n")
-	job.wantOutcome("ann,bob ann,bob ann,bob", `"open`)
+	job.appendAs("b", "still,open\n")
+	job.appendAs("b", "closed\",x\nbob,ann\n")
+	job.wantOutcome("ann,bob ann,bob ann,bob", `"open`, "still,open", `closed",x`)
 }
 
 func (j *appendedJob) retryWith(source string) error {

@@ -161,6 +161,8 @@ func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec, hooks p
 		return nil, err
 	}
 
+	_, start.IsAppended = input.(sources.Appended)
+
 	if since := spec.GetSource().GetSince(); since != nil {
 		start.WindowCutoff = jobspec.ResolveSinceTime(since, time.Now())
 		start.PositionsByFragment, err = input.Since(ctx, start.WindowCutoff)

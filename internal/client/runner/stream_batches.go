@@ -31,11 +31,12 @@ const (
 // inputBatch is the data of one append.
 type inputBatch struct {
 	text        []byte
-	isTruncated bool // the text is the beginning of a record that is too long
+	isTruncated bool // the text is the beginning of a record that is too long, or whose quote is never closed
 }
 
-// dialectFinder returns the dialect in which a stream reads its input, given the first bytes of that input.
-type dialectFinder func(start []byte) *textreader.Dialect
+// dialectFinder returns the dialect in which a stream reads its input, given the first bytes of that input. If
+// isKnown is false, the dialect is a guess.
+type dialectFinder func(start []byte) (_ *textreader.Dialect, isKnown bool)
 
 // newDialectFinder returns a finder that uses a stream's plan. The plan is made from the first appends, so until then, the
 // finder assumes that any text which may be CSV is CSV.
@@ -44,7 +45,7 @@ func (r *jobRun) newDialectFinder(ctx context.Context, id string) dialectFinder 
 	in := processor.Input{Format: src.GetFormat(), Csv: src.GetCsv(), MaxRecordBytes: source.MaxRecordBytes(src)}
 	isKnown := in.Format != pb.Format_FORMAT_UNSPECIFIED && in.Format != pb.Format_FORMAT_CSV || src.GetRecordStart() != ""
 
-	return func(start []byte) *textreader.Dialect {
+	return func(start []byte) (*textreader.Dialect, bool) {
 		firstLine, _, _ := bytes.Cut(bytes.TrimSpace(bom.Trim(start)), []byte("\n"))
 		mayBeCSV := in.Format == pb.Format_FORMAT_CSV || !bytes.HasPrefix(firstLine, []byte("{"))
 		if !isKnown && mayBeCSV {
@@ -66,9 +67,9 @@ func (r *jobRun) newDialectFinder(ctx context.Context, id string) dialectFinder 
 		}
 		dialect, err := format.InputDialect(assumed)
 		if err != nil || dialect.LinesEndInCR { // an append must end in a newline
-			return &textreader.Dialect{}
+			return &textreader.Dialect{}, false
 		}
-		return dialect
+		return dialect, isKnown
 	}
 }
 
@@ -93,10 +94,12 @@ func (c *batchCutter) add(text []byte) {
 
 // cut removes the next batch. The batch is empty if no record is complete. If isLast is true, no more input follows.
 func (c *batchCutter) cut(isLast bool) inputBatch {
-	dialect := c.findDialect(c.start)
+	dialect, isKnown := c.findDialect(c.start)
 	size, _ := dialect.CompleteRecords(c.pending[:min(len(c.pending), api.MaxAppendBytes)], false)
+	hasUnclosedQuote := false
 	if size == 0 { // the first record is unfinished, too long, or has a quote that is never closed
 		size = max(dialect.FirstRecordEnd(c.pending, isLast), 0)
+		hasUnclosedQuote = size > 0 && dialect.FirstRecordEnd(c.pending[:size], false) < 0
 	}
 	if size == 0 && len(c.pending) >= api.MaxAppendBytes && !bytes.Contains(c.pending, []byte("\n")) {
 		c.isInLongLine = true
@@ -108,7 +111,9 @@ func (c *batchCutter) cut(isLast bool) inputBatch {
 	if size > api.MaxAppendBytes || size > 0 && c.isInLongLine {
 		return inputBatch{text: text[:api.MaxAppendBytes], isTruncated: true}
 	}
-	return inputBatch{text: text}
+	// Without the mark, the stream would take the next records for the rest of the quoted field. A guess is not enough,
+	// because the mark makes a dead letter of what may be a line of plain text.
+	return inputBatch{text: text, isTruncated: hasUnclosedQuote && isKnown && dialect.Format == textreader.CSV}
 }
 
 // end completes the last line of the input.

@@ -22,7 +22,7 @@ func startBatching(ctx context.Context, from io.Reader, dialect textreader.Diale
 	batches, err := make(chan inputBatch), new(error)
 	go func() {
 		defer close(batches)
-		*err = batchRecords(ctx, from, func([]byte) *textreader.Dialect { return &dialect }, batches)
+		*err = batchRecords(ctx, from, func([]byte) (*textreader.Dialect, bool) { return &dialect, true }, batches)
 	}()
 	return batches, err
 }
@@ -86,7 +86,7 @@ func TestBatchRecords_CutsCSVBetweenRecords(t *testing.T) {
 		for batch := range batches {
 			got = append(got, fmt.Sprintf("%.9s %t", batch.text, batch.isTruncated))
 		}
-		want := []string{"1,x\n false", "2,\"y\nz\"\n false", "3,\"a line true", "4,x\n false", "5,\"never  false", "6,x\n false"}
+		want := []string{"1,x\n false", "2,\"y\nz\"\n false", "3,\"a line true", "4,x\n false", "5,\"never  true", "6,x\n false"}
 		if !slices.Equal(got, want) || *err != nil {
 			t.Errorf("got %q and %v, want %q", got, *err, want)
 		}

@@ -13,6 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
@@ -22,13 +23,8 @@ import (
 // stops the command, such as a read error, counts as an interruption. An interruption cancels a job without a key,
 // because no later command could continue its input, and leaves a job with a key running.
 
-const (
-	// stdinProducer is the name under which every command appends. With one name, a stream can be reattached any number
-	// of times without reaching its limit on producers, and the coordinator refuses one of two commands that send at once.
-	stdinProducer = "stdin"
-	// maxPositionStep makes it unlikely that two commands choose the same step, and leaves room for 2^39 appends.
-	maxPositionStep = 1 << 24
-)
+// maxPositionStep makes it unlikely that two commands choose the same step, and leaves room for 2^39 appends.
+const maxPositionStep = 1 << 24
 
 var errOtherSender = errors.New("another command is sending to this stream, so this one has stopped: give each command its own --key")
 
@@ -145,7 +141,7 @@ func (r *jobRun) appendStdin(ctx context.Context, id string) (producer *api.Prod
 
 	// Ask for the position as late as possible, because the last append of a command that was killed may still arrive.
 	batch := <-batches
-	producer, err = r.client.Producer(ctx, id, stdinProducer)
+	producer, err = r.client.Producer(ctx, id, protocol.StdinProducer)
 	if err != nil {
 		return nil, err
 	}

@@ -43,6 +43,11 @@ func SupportedPlanVersions() (names []string) {
 // memory. It is enough for some 50,000 input files.
 const MaxOffsetsBaseBytes = 16 << 20
 
+// StdinProducer is the name under which every millrace submit appends to a stream. With one name, a stream can be reattached
+// any number of times without reaching its limit on producers, and the coordinator refuses one of two commands that send
+// at once. Its positions advance by a random step, so they mean nothing to a user.
+const StdinProducer = "stdin"
+
 // FunctionPrefix precedes the name of a Go function in a worker's list of processors. Any worker that offers
 // "function:NAME" can plan a job that calls the function.
 const FunctionPrefix = "function:"

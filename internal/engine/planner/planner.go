@@ -154,6 +154,8 @@ type StreamStart struct {
 	AwaitedFiles []byte
 	// WindowCutoff is the time before which windows are left out. If it is zero, no windows are left out.
 	WindowCutoff time.Time
+	// IsAppended means that producers append the input, in contrast to a local pipe.
+	IsAppended bool
 
 	rejectsPreamble bool // as in workpb.StreamStep
 }
@@ -334,6 +336,8 @@ type planner struct {
 	// hasQueryChanged means that the job differs from the earlier runs of its bookmark, and that this change is
 	// allowed.
 	hasQueryChanged bool
+
+	readsAppendedInput bool // see StreamStart.IsAppended
 }
 
 func (p *planner) close() {

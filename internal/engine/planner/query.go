@@ -440,6 +440,7 @@ func (b *stageBuilder) annotateQueryError(s *pb.Stage, err error) error {
 func (b *stageBuilder) queryErrorHint(message string) string {
 	isStream := b.spec.GetFollow() != nil
 	followsJSON := isStream && b.lastOutput.isUnreadSource && b.lastOutput.format == pb.Format_FORMAT_JSON
+	followsCSVByHeader := isStream && b.lastOutput.isUnreadSource && b.source.inferred.StreamsCSVByHeader()
 	emptyTable := slices.IndexFunc(b.inferredTables(), func(in *input) bool { return in.inferred.HasNoValues() })
 	switch {
 	case emptyTable >= 0 && strings.Contains(message, "Binder Error"):
@@ -451,8 +452,11 @@ func (b *stageBuilder) queryErrorHint(message string) string {
 		return "\nThis query gets the program's output as lines. If that is JSON or CSV, declare its columns, " + declareColumnsHint
 	case numberAsTimePattern.MatchString(message):
 		return "\nThe time is a number: write epoch_ms(ts) for milliseconds since 1970, or to_timestamp(ts) for seconds"
-	case followsJSON && unknownColumnPattern.MatchString(message):
+	case (followsJSON || followsCSVByHeader) && unknownColumnPattern.MatchString(message):
 		return "\nThe columns come from the first records: declare a field that they lack, as in --types 'paid DOUBLE' (source.types)"
+	case followsJSON && strings.Contains(message, "Could not find key"):
+		return "\nThe fields come from the first records: declare the object with all fields that you need, " +
+			"as in --types 'user STRUCT(id BIGINT, name VARCHAR)' (source.types)"
 	case isStream && strings.Contains(message, "VARCHAR)"):
 		return "\nThe type was inferred from the first records: declare it, as in --types 'ts TIMESTAMP' (source.types)"
 	}

@@ -86,6 +86,7 @@ func (p *planner) planStream(ctx context.Context) (err error) {
 	if err := p.applySampleReading(start, reading); err != nil {
 		return err
 	}
+	p.readsAppendedInput = start.IsAppended // only now, because the trials for a reading rely on source.types naming only sampled columns
 	start.rejectsPreamble = reading.linesBeforeHeader > 0
 	if p.source.traits.HasMessageSchemas {
 		err = p.inferFromMessageSchemas(ctx, listing)
@@ -243,7 +244,7 @@ func (p *planner) inferFromStreamSample(ctx context.Context, start *connector.Li
 	in.fileAccess.PreferLinesFormat = start.MessageSample != nil // messages have no header, so don't look for one
 	in.fileAccess.KeepsOwnBytes = start.MessageSample != nil     // one message with a NUL byte says nothing about the others
 	r := p.sourceInferenceRequest(p.listRequest(in))
-	r.IsFileStream = len(src.GetFiles()) > 0 && start.MessageSample == nil
+	r.MayHaveSeveralHeaders = len(src.GetFiles()) > 0 && start.MessageSample == nil || p.readsAppendedInput
 
 	fragments, err := source.ListWithoutStats(ctx, in.options, r.FileOptions)
 	if err != nil {

@@ -69,7 +69,7 @@ func (p *planner) replanStreamWithNewColumns(ctx context.Context) error {
 	}
 
 	request := p.sourceInferenceRequest(p.listRequest(p.source))
-	request.IsFileStream = len(request.Source.GetFiles()) > 0 && request.Source.GetKafka() == nil
+	request.MayHaveSeveralHeaders = len(request.Source.GetFiles()) > 0 && request.Source.GetKafka() == nil
 	inferred, err := infer.ForGrownStream(request, running, p.newStreamColumns, runningStreamStep(p.job).GetFolders())
 	if err != nil {
 		return err

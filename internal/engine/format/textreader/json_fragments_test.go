@@ -10,7 +10,8 @@ func TestFindSpanningJSON_SeparatesValuesFromBrokenLines(t *testing.T) {
 	for _, marked := range []string{
 		"{\"a\":1}\n{\"a\":2}\n",
 		"{\"a\":1}\r\n\r\n  {\"a\":2}\r\n",
-		"starting up\n{\"a\":1}\n{\"a\":\n",
+		"starting up\n{\"a\":1}\n«{\"a\":\n»",
+		"{\"a\":1}\n«{\"a\":{}\n»",
 		"{\"a\":\n{\"a\":1}\n{\"a\":2}\n",
 		"{\"a\":\"cut\n{\"a\":1}\n\n",
 		"[1]\n[2]\n",
@@ -24,7 +25,7 @@ func TestFindSpanningJSON_SeparatesValuesFromBrokenLines(t *testing.T) {
 	} {
 		text := strings.NewReplacer("«", "", "»", "").Replace(marked)
 		got := text
-		if from, to := FindSpanningJSON([]byte(text)); from < to {
+		if from, to, _ := FindSpanningJSON([]byte(text)); from < to {
 			got = text[:from] + "«" + text[from:to] + "»" + text[to:]
 		}
 		if got != marked {
@@ -33,11 +34,33 @@ func TestFindSpanningJSON_SeparatesValuesFromBrokenLines(t *testing.T) {
 	}
 }
 
+// However a value is cut into lines and texts, all of it and nothing else belongs to it.
+func TestOpenJSON_ContinuesUntilValueEnds(t *testing.T) {
+	tokens := strings.Fields(`{ "a" : -1.5e3 , "b{\"" : [ {"id":9} , [ ] , null , { "c" : "]" } ] , "d" : {"id":8} }`)
+	for cut := 1; cut < len(tokens); cut++ {
+		_, _, open := FindSpanningJSON([]byte(strings.Join(tokens[:cut], "") + "\n"))
+		if size, rest := open.ContinueWith([]byte("{\"id\":1}\n{\"id\":2}\n")); size != 0 || rest != "" {
+			t.Errorf("%q takes %d bytes of two records, and leaves %q", open, size, rest)
+		}
+		for _, token := range tokens[cut:] {
+			size, rest := open.ContinueWith([]byte(token + "\n"))
+			if size != len(token)+1 {
+				t.Fatalf("%q takes %d bytes of %q", open, size, token)
+			}
+			open = rest
+		}
+		if open != "" {
+			t.Errorf("%q is open after the value", open)
+		}
+	}
+}
+
 func FuzzFindSpanningJSON(f *testing.F) {
 	f.Add("{\n \"parts\": [\n  {\"id\":9}\n ]\n}")
 	f.Fuzz(func(t *testing.T, text string) {
 		text += "\n"
-		from, to := FindSpanningJSON([]byte(text))
+		from, to, open := FindSpanningJSON([]byte(text))
+		open.ContinueWith([]byte(text))
 		isLineStart := func(at int) bool { return at == 0 || text[at-1] == '\n' }
 		if !isLineStart(from) || !isLineStart(to) || from >= to && from != len(text) {
 			t.Errorf("got %d to %d", from, to)

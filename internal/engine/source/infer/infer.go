@@ -59,9 +59,9 @@ type Request struct {
 	// that the job needs the names nevertheless.
 	RunsProgramPerRecord, NeedsColumnNames bool
 
-	// IsStream means that the listing has only the first records of a stream, and IsFileStream that these come from
-	// files.
-	IsStream, IsFileStream bool
+	// IsStream means that the listing has only the first records of a stream. MayHaveSeveralHeaders means that the stream
+	// reads files or appended input, where each file or producer may have its own CSV header.
+	IsStream, MayHaveSeveralHeaders bool
 	// PreviousPlan is an earlier plan of the same job, or of the stream that it continues. Its columns keep their
 	// types. It may be nil.
 	PreviousPlan *workpb.Plan
@@ -395,10 +395,10 @@ func (in *Input) VirtualColumns() []*workpb.Column {
 	return format.LineColumns()[1:]
 }
 
-// StreamsCSVByHeader reports whether a stream matches the columns of each CSV file by that file's header, so that the
-// files may have different columns.
+// StreamsCSVByHeader reports whether a stream matches the columns of each CSV file or producer by its own header, so
+// that they may have different columns.
 func (in *Input) StreamsCSVByHeader() bool {
-	return in.IsFileStream && in.plan.GetFormat() == pb.Format_FORMAT_CSV && in.plan.GetCsv().GetHeader()
+	return in.MayHaveSeveralHeaders && in.plan.GetFormat() == pb.Format_FORMAT_CSV && in.plan.GetCsv().GetHeader()
 }
 
 // hasUnopenedObjects reports whether format detection has skipped some remote objects, and assumed that they are like

@@ -2,13 +2,13 @@ package sources
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
+	"math"
 	"slices"
-	"strings"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/base/bom"
-	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -16,21 +16,32 @@ import (
 // The appends of all producers lie back to back in the input, but each must be read on its own, because a record that one
 // append leaves open would swallow the start of the next. The coordinator can't check an append, since it parses no
 // data and may not know the format yet. This file therefore divides each append into whole records, text that begins a
-// file, and parts of records, which become dead letters.
+// file, and parts of records, which become dead letters. While a producer has left a record open, its appends are such
+// parts too, even if they look like records, until one of them ends the record or can't continue it.
 //
 // The result depends only on the append and on its producer's ProducerState, which is saved with the stream's positions.
 // A replay therefore finds the same records.
 
-// ProducerState is what a producer's earlier appends of CSV mean for its next one. It is stored as JSON.
+// ProducerState is what a producer's earlier appends mean for its next one. It is stored as JSON.
 type ProducerState struct {
 	// Columns has the names in the producer's latest header, joined by nameSeparator. It is empty if the producer's records
 	// have the order of the stream's first header.
 	Columns string `json:",omitempty"`
+	// AwaitsFirstRecord means that the producer has begun a CSV file, but has sent neither a header nor a record.
+	AwaitsFirstRecord bool `json:",omitempty"`
 	// HasUnclearHeader means that the producer's first line may or may not be a header, so its records can't be read.
 	HasUnclearHeader bool `json:",omitempty"`
 	// IsInQuotes means that an append has ended inside a quoted field, whose end may still come.
 	IsInQuotes bool `json:",omitempty"`
+	// RecordsInQuotes counts the lines of that field that would pass for records.
+	RecordsInQuotes int `json:",omitempty"`
+	// OpenJSON is the JSON value inside which an append has ended.
+	OpenJSON textreader.OpenJSON `json:",omitempty"`
 }
+
+// maxRecordsInQuotes is how many lines of an open quoted field may look like records. Any text without quotes
+// can continue such a field, so without a limit, one stray quote would turn all later records into dead letters.
+const maxRecordsInQuotes = 10
 
 const (
 	nameSeparator = "\x00"
@@ -40,10 +51,11 @@ const (
 
 // The reasons for dead letters.
 const (
-	reasonSpansLines    = "the JSON value spans several lines: send each record on one line, within one append"
-	reasonOpenQuote     = "the append ends inside a quoted field: send each record within one append"
-	reasonEndsRecord    = "it is the end of a record that an earlier append began: send each record within one append"
-	reasonUnclearHeader = "the producer's first line has only some of the stream's column names, so the order of its columns is " +
+	reasonSpansLines      = "the JSON value is cut off or spans several lines: send each record on one line, within one append"
+	reasonOpenQuote       = "the append ends inside a quoted field: send each record within one append"
+	reasonContinuesRecord = "it continues a record that an earlier append left open: send each record within one append"
+	reasonBeforeHeader    = "the line comes before the header of the CSV input"
+	reasonUnclearHeader   = "the producer's first line has only some of the stream's column names, so the order of its columns is " +
 		"unknown: begin an append with a header that has all of them"
 )
 
@@ -63,178 +75,133 @@ type appendParser struct {
 	producers map[string]ProducerState
 }
 
+// appendCutter cuts parts from the start of an append.
+type appendCutter struct {
+	text  []byte // what has not been cut yet
+	state ProducerState
+	parts []appendPart
+}
+
+// take cuts a part, which gets the current state. Only a part without records may have another state than the one before.
+func (c *appendCutter) take(size int, part appendPart) {
+	part.text = c.text[:size]
+	part.state = c.state
+	c.parts = append(c.parts, part)
+	c.text = c.text[size:]
+}
+
 // parse divides an append, or the rest of one, and updates its producer's state. Some parts may be empty.
-func (p *appendParser) parse(text []byte, info *workpb.AppendInfo) (parts []appendPart) {
-	state := p.producers[info.GetProducer()]
-	take := func(size int, part appendPart) {
-		part.text = text[:size]
-		part.state = state
-		parts = append(parts, part)
-		text = text[size:]
-	}
+func (p *appendParser) parse(text []byte, info *workpb.AppendInfo) []appendPart {
+	c := &appendCutter{text: text, state: p.producers[info.GetProducer()]}
 	if info.GetTruncated() {
-		take(len(text), appendPart{rejection: fmt.Sprintf("the record is longer than %d bytes, the limit of an append, "+
-			"so only its beginning is kept: shorten it, or follow a file", api.MaxAppendBytes-1)})
-		return parts
+		c.take(len(text), appendPart{rejection: p.truncationReason(text)})
+		return c.parts
 	}
 
 	isWhole := int64(len(text)) == info.GetBytes()
-	beginsFile := isWhole && info.GetFromPosition() == 0
-	if isWhole && bytes.HasPrefix(text, []byte(bom.UTF8)) {
-		beginsFile = true
-		take(len(bom.UTF8), appendPart{})
+	hasBOM := isWhole && bytes.HasPrefix(text, []byte(bom.UTF8))
+	if hasBOM || isWhole && info.GetFromPosition() == 0 { // the append begins a file
+		c.state = ProducerState{Columns: c.state.Columns, HasUnclearHeader: c.state.HasUnclearHeader, AwaitsFirstRecord: p.format.Header}
+	}
+	if hasBOM {
+		c.take(len(bom.UTF8), appendPart{})
 	}
 
 	switch p.format.Format {
 	case textreader.JSON:
-		for len(text) > 0 {
-			from, to := textreader.FindSpanningJSON(text)
-			take(from, appendPart{hasRecords: true})
-			take(to-from, appendPart{rejection: reasonSpansLines})
-		}
-		return parts
+		c.cutJSON()
 	case textreader.Lines:
-		take(len(text), appendPart{hasRecords: true})
-		return parts
+		c.take(len(c.text), appendPart{hasRecords: true})
+	default:
+		p.cutCSV(c, isWhole)
+	}
+	p.producers[info.GetProducer()] = c.state
+	return c.parts
+}
+
+// truncationReason says why a producer has marked a record as incomplete.
+func (p *appendParser) truncationReason(text []byte) string {
+	if _, err := p.format.SplitFields(text); errors.Is(err, textreader.ErrUnclosedQuote) && len(text) < api.MaxAppendBytes {
+		return err.Error()
+	}
+	return fmt.Sprintf("the record is longer than %d bytes, the limit of an append, "+
+		"so only its beginning is kept: shorten it, or follow a file", api.MaxAppendBytes-1)
+}
+
+func (c *appendCutter) cutJSON() {
+	if c.state.OpenJSON != "" {
+		size, open := c.state.OpenJSON.ContinueWith(c.text)
+		c.state.OpenJSON = open
+		c.take(size, appendPart{rejection: reasonContinuesRecord})
+	}
+	for len(c.text) > 0 {
+		from, to, open := textreader.FindSpanningJSON(c.text)
+		c.take(from, appendPart{hasRecords: true})
+		c.state.OpenJSON = open
+		c.take(to-from, appendPart{rejection: reasonSpansLines})
+	}
+}
+
+// cutCSV cuts the text of an append. If isWhole is false, a replay has resumed after one of the append's parts.
+func (p *appendParser) cutCSV(c *appendCutter, isWhole bool) {
+	continuedBytes := 0
+	if c.state.IsInQuotes {
+		continuedBytes, c.state = p.continueQuotedField(c.text, c.state)
+		c.take(continuedBytes, appendPart{rejection: reasonContinuesRecord})
 	}
 
-	if isWhole && state.IsInQuotes && bytes.IndexByte(text, p.format.Quote) >= 0 {
-		state.IsInQuotes = false
-		take(p.quotedRemainderLength(text), appendPart{rejection: reasonEndsRecord})
-	} else if isWhole {
-		var headerBytes int
-		headerBytes, state = p.readHeader(text, state, beginsFile)
-		take(headerBytes, appendPart{})
+	mayHaveHeader := isWhole && continuedBytes == 0 || c.state.AwaitsFirstRecord
+	if p.format.Header && mayHaveHeader {
+		from, to, state := p.readHeader(c.text, c.state)
+		if from > 0 {
+			c.state.AwaitsFirstRecord = true // so that a replay from here finds the header
+			c.take(from, appendPart{rejection: reasonBeforeHeader})
+		}
+		c.state = state
+		c.take(to-from, appendPart{})
 	}
 
-	size, _ := p.format.CompleteRecords(text, false)
-	unfinishedBytes := len(text) - size
-	for state.HasUnclearHeader && len(text) > unfinishedBytes {
-		take(p.format.FirstRecordEnd(text, true), appendPart{rejection: reasonUnclearHeader})
+	size, _ := p.format.CompleteRecords(c.text, false)
+	unfinishedBytes := len(c.text) - size
+	for c.state.HasUnclearHeader && len(c.text) > unfinishedBytes {
+		c.take(p.format.FirstRecordEnd(c.text, true), appendPart{rejection: reasonUnclearHeader})
 	}
-	take(len(text)-unfinishedBytes, appendPart{hasRecords: true})
+	c.take(len(c.text)-unfinishedBytes, appendPart{hasRecords: true})
 	if unfinishedBytes > 0 {
-		state.IsInQuotes = true
-		take(unfinishedBytes, appendPart{rejection: reasonOpenQuote})
+		c.state.IsInQuotes = true
+		c.take(unfinishedBytes, appendPart{rejection: reasonOpenQuote})
 	}
-	p.producers[info.GetProducer()] = state
-	return parts
 }
 
-// quotedRemainderLength returns the length of the text that completes a record whose quoted field is open, or 0 if the text
-// doesn't look like that.
-func (p *appendParser) quotedRemainderLength(text []byte) int {
-	quote := []byte{p.format.Quote}
-	record := slices.Concat(quote, text)
-	record = record[:max(p.format.FirstRecordEnd(record, false), 1)]
-	if _, err := p.format.SplitFields(record); err != nil || bytes.Count(record, quote)%2 != 0 {
-		return 0
-	}
-	return len(record) - len(quote)
-}
+// continueQuotedField returns the length of the text that belongs to a record whose quoted field is open, and the producer's
+// new state. The length is 0 if the text is a fresh start.
+func (p *appendParser) continueQuotedField(text []byte, state ProducerState) (int, ProducerState) {
+	closed := state
+	closed.IsInQuotes = false
+	closed.RecordsInQuotes = 0
 
-// readHeader returns the length of the header with which an append begins, if any, and the producer's new state.
-//
-// A producer need not send a header, and one that restarts may send another. A line therefore counts as a header only if
-// it consists of the stream's column names, or includes all of them. A first line that has many of these names and also
-// others may be a header or a record, and either mistake would change values.
-func (p *appendParser) readHeader(text []byte, state ProducerState, beginsFile bool) (size int, _ ProducerState) {
 	dialect := p.format.Dialect
-	if !dialect.Header {
-		return 0, state
+	dialect.MaxRecordBytes = math.MaxInt64
+	quote := []byte{dialect.Quote}
+	record := slices.Concat(quote, text, quote, []byte("\n")) // the second quote ends a field that stays open
+	record = record[:max(dialect.FirstRecordEnd(record, false), 0)]
+	if _, err := dialect.SplitFields(record); err != nil || len(record) == 0 {
+		return 0, closed
 	}
-	if beginsFile && dialect.SkipLines > 0 {
-		if size, line := dialect.ScanHeader(text, false); size > 0 {
-			if columns, match := p.matchHeader(line); match == isHeader {
-				return size, ProducerState{Columns: columns}
-			}
+	if size := len(record) - len(quote); size <= len(text) {
+		if bytes.Count(record, quote)%2 != 0 {
+			return 0, closed
+		}
+		return size, closed
+	}
+
+	for line := range bytes.Lines(text) {
+		if fields, _ := dialect.SplitFields(line); len(fields) == p.fieldCount(state) || !dialect.Header {
+			state.RecordsInQuotes++
+		}
+		if state.RecordsInQuotes > maxRecordsInQuotes {
+			return 0, closed
 		}
 	}
-
-	dialect.SkipLines = 0
-	size, line := dialect.ScanHeader(text, false)
-	switch columns, match := p.matchHeader(line); {
-	case match == isHeader:
-		return size, ProducerState{Columns: columns}
-	case match == mayBeHeader && beginsFile:
-		return 0, ProducerState{HasUnclearHeader: true}
-	}
-	return 0, state
-}
-
-type headerMatch int
-
-const (
-	isRecord headerMatch = iota
-	mayBeHeader
-	isHeader
-)
-
-// matchHeader compares a line with the stream's first header. It returns the line's names as in ProducerState.Columns.
-func (p *appendParser) matchHeader(line []byte) (columns string, _ headerMatch) {
-	first := p.firstHeader()
-	names := headerNames(&p.format.Dialect, line)
-	indexByName := make(map[string]int, len(first))
-	for i, name := range first {
-		indexByName[sqlname.FoldCase(name)] = i
-	}
-
-	isFirstHeader := slices.EqualFunc(names, first, sqlname.Equal)
-	matches, hasWord := 0, false
-	for i, name := range names {
-		if at, found := indexByName[sqlname.FoldCase(name)]; found {
-			delete(indexByName, sqlname.FoldCase(name))
-			matches++
-			hasWord = hasWord || name != "" && !p.format.IsNumber(name)
-			names[i] = p.format.HeaderColumns[at] // which may differ because of csv.names
-		}
-	}
-
-	switch comparable := min(len(names), len(first)); {
-	case !hasWord: // numbers, as in the header 0,1, recur in the records
-		return "", isRecord
-	case isFirstHeader:
-		return "", isHeader
-	case matches == comparable && matches > 1:
-		return strings.Join(names, nameSeparator), isHeader
-	case 2*matches >= comparable:
-		return "", mayBeHeader
-	}
-	return "", isRecord
-}
-
-// firstHeader returns the names in the stream's first header, which are those of the first HeaderColumns unless the job has
-// renamed them.
-func (p *appendParser) firstHeader() []string {
-	saved := p.producers[firstHeaderKey].Columns
-	if saved == "" {
-		return p.format.HeaderColumns
-	}
-	names := strings.Split(saved, nameSeparator)
-	return names[:min(len(names), len(p.format.HeaderColumns))]
-}
-
-// chunkColumns returns Chunk.Columns for the records of a producer.
-func (p *appendParser) chunkColumns(state ProducerState) []string {
-	if state.Columns != "" {
-		return strings.Split(state.Columns, nameSeparator)
-	}
-	if saved := p.producers[firstHeaderKey].Columns; saved != "" {
-		if n := strings.Count(saved, nameSeparator) + 1; n < len(p.format.HeaderColumns) { // the stream has more columns
-			return p.format.HeaderColumns[:n]
-		}
-	}
-	return nil
-}
-
-// headerNames returns the fields of a line, as valid UTF-8 and without surrounding spaces.
-func headerNames(dialect *textreader.Dialect, line []byte) []string {
-	if len(line) == 0 {
-		return nil
-	}
-	names, _ := dialect.SplitFields(line)
-	for i, name := range names {
-		names[i] = strings.ToValidUTF8(strings.TrimSpace(name), "\ufffd")
-	}
-	return names
+	return len(text), state
 }

@@ -111,7 +111,7 @@ func (r *appendReader) putRecords(ctx context.Context, text []byte, info *workpb
 		size += len(line)
 	}
 	if size > 0 {
-		if err := r.skipText(ctx, text[:size], reasonEndsRecord, SkippedInput{}); err != nil {
+		if err := r.skipText(ctx, text[:size], reasonContinuesRecord, SkippedInput{}); err != nil {
 			return err
 		}
 	}

@@ -17,6 +17,7 @@ import (
 // The format is not known yet, so the sample guesses it. A wrong guess only leaves records out of the sample.
 type appendSample struct {
 	raw, cleaned []byte
+	json         *appendParser // nil until the first append
 	csv          *appendParser // nil until the first line that may be a header
 }
 
@@ -30,7 +31,7 @@ func (s *appendSample) add(m InputMessage) {
 		return
 	}
 
-	parser := s.parserFor(bom.Trim(m.Text))
+	parser := s.parserFor(bom.Trim(m.Text), m.Append.GetProducer())
 	for _, part := range parser.parse(m.Text, m.Append) {
 		if part.hasRecords {
 			s.cleaned = append(s.cleaned, parser.inFirstOrder(part)...)
@@ -44,10 +45,15 @@ func (s *appendSample) add(m InputMessage) {
 }
 
 // parserFor guesses the format of an append.
-func (s *appendSample) parserFor(text []byte) *appendParser {
+func (s *appendSample) parserFor(text []byte, producer string) *appendParser {
+	if s.json == nil {
+		s.json = &appendParser{format: TextFormat{Dialect: textreader.Dialect{Format: textreader.JSON}}, producers: map[string]ProducerState{}}
+	}
 	start := bytes.TrimSpace(text)
-	if len(start) == 0 || start[0] == '{' || start[0] == '[' || bytes.Contains(text, []byte("\n{")) {
-		return &appendParser{format: TextFormat{Dialect: textreader.Dialect{Format: textreader.JSON}}}
+	looksLikeJSON := len(start) == 0 || start[0] == '{' || start[0] == '[' || bytes.Contains(text, []byte("\n{"))
+	isInQuotes := s.csv != nil && s.csv.producers[producer].IsInQuotes
+	if looksLikeJSON && !isInQuotes || s.json.producers[producer].OpenJSON != "" {
+		return s.json
 	}
 
 	if s.csv == nil {

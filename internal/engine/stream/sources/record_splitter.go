@@ -173,7 +173,7 @@ func (s *recordSplitter) rejectPreamble(text []byte) {
 	var offset int64
 	for line := range bytes.Lines(text) {
 		if len(bytes.TrimSpace(line)) > 0 {
-			s.buffer.DeadLetter(format.NewBadRecord(s.displayName, offset, line, "the line comes before the header of the CSV input"))
+			s.buffer.DeadLetter(format.NewBadRecord(s.displayName, offset, line, reasonBeforeHeader))
 		}
 		offset += int64(len(line))
 	}

@@ -651,7 +651,7 @@ var (
 	StreamStoppedAt = defineKind("stream_stopped_at", Error,
 		"the stream stopped at its last checkpoint, after $input, and a later record may need too much memory or crash a step")
 	StreamOutputTooLarge = defineKind("stream_output_too_large", Error,
-		"the output for $input exceeds $size, which is more than a stream can hold in memory until it commits: "+
+		"the output for $input exceeds $size, which is more than a stream can hold until it commits: "+
 			"check that no step writes without end; give the job more memory or fewer slots; or $advice")
 	ProgramExited = defineKind("program_exited", Error, "$program exited with status $status")
 	BadRecord     = defineKind("bad_record", Error,

@@ -2,6 +2,7 @@ package sink
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"io"
 	"slices"
@@ -21,13 +22,16 @@ import (
 // EpochResults holds the output of one epoch: either records, or the text that a program wrote.
 type EpochResults struct {
 	Records []arrow.RecordBatch
-	Text    []byte
+	// Text may be a mapped file, so a sink must copy any part that it keeps after Commit.
+	Text []byte
 	// ClosedWindowStart is the start time of the window that these results close. It is zero if they close no window.
 	ClosedWindowStart time.Time
 	// OnNote is called for each column whose values the sink changes. It may be nil.
 	OnNote func(*pb.Note)
 	// ReviseOffsets returns new offsets if the sink has rejected results, and otherwise nil; see FinalOffsets. It may be nil.
 	ReviseOffsets func() ([]byte, error)
+
+	textFile *spillFile // holds Text, if that has been spilled
 }
 
 // FinalOffsets returns the offsets that a RecordRejecter must commit, given those that Commit has received. Call it after
@@ -44,8 +48,19 @@ func (r *EpochResults) FinalOffsets(offsets []byte) ([]byte, error) {
 
 // Write appends text. Write and WriteRecords let a step use EpochResults as its output.
 func (r *EpochResults) Write(p []byte) (int, error) {
-	r.Text = append(r.Text, p...)
+	r.appendText(p, r.textFile)
 	return len(p), nil
+}
+
+// appendText appends text. If spilled is not nil, the whole text is stored in the folder of that file, unless the disk
+// is full.
+func (r *EpochResults) appendText(text []byte, spilled *spillFile) {
+	if spilled != nil && r.spillText(text, spilled.folder) == nil {
+		return
+	}
+	r.Text = append(r.Text, text...) // this copies a mapped file, which has no spare capacity
+	r.textFile.close()
+	r.textFile = nil
 }
 
 // WriteRecords appends and retains a batch.
@@ -60,8 +75,10 @@ func (r *EpochResults) MoveFrom(other *EpochResults) {
 	r.Records = append(r.Records, other.Records...)
 	if len(r.Text) == 0 {
 		r.Text = other.Text // without a copy, which would double the memory
+		r.textFile = other.textFile
 	} else {
-		r.Text = append(r.Text, other.Text...)
+		r.appendText(other.Text, cmp.Or(r.textFile, other.textFile))
+		other.textFile.close()
 	}
 	*other = EpochResults{}
 }
@@ -71,6 +88,7 @@ func (r *EpochResults) Release() {
 	for _, batch := range r.Records {
 		batch.Release()
 	}
+	r.textFile.close()
 	*r = EpochResults{}
 }
 

@@ -71,7 +71,7 @@
 //	state_        the open groups, and a function's state for each key
 //	checkpoint_   checkpoints, committed offsets, replays and the bookmark
 //	fail_         records whose calls fail, and outages of a called service
-//	output_       the limits on the memory for the steps' output
+//	output_       limiting and spilling the steps' output
 //	status_       what users see
 //	autotune/     the size of bundles, how long records wait for them, and the number of slots
 //	watermark/    the watermark

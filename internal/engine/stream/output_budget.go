@@ -6,8 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
-	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -18,7 +16,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 )
@@ -31,20 +28,17 @@ import (
 //     bundle while too many results wait (Queue.MaxResultBytes).
 //  3. If the bundle is a single record, the stream fails before that record, unless the job sets --max-bad.
 //
-// The steps after a stream's state have a budget too. However, their input has already changed the state, and their
-// output must be committed with that change, so the stream fails if it is too large.
+// output_spill.go handles the steps after a stream's state.
 
 const (
 	// outputMemoryDivisor is the part of a slot's memory, and of a worker's, that running steps may fill with output. It
 	// is small because a growing buffer, its garbage, and the sink's encoded copy take several times as much.
 	outputMemoryDivisor = 8
-	// epochOutputMemoryDivisor is the same for the steps after the state, whose output can't be split.
-	epochOutputMemoryDivisor = 4
 	// maxDivisibleOutputBytes limits the output of a bundle that can be split, because the driver receives many at once.
 	maxDivisibleOutputBytes = queue.MaxQueuedBytes
-	// maxBundleOutputBytes limits the output of any bundle, and maxEpochOutputBytes that of user code after the state.
+	// maxBundleOutputBytes limits the output of any bundle, and maxDiskOutputBytes the output that a step holds on disk.
 	// They stop endless output early if a worker has, or believes that it has, all the memory of a large machine.
-	maxBundleOutputBytes, maxEpochOutputBytes = 256 << 20, 1 << 30
+	maxBundleOutputBytes, maxDiskOutputBytes = 256 << 20, 1 << 30
 	// batchOverheadBytes is the memory of a record batch without its buffers.
 	batchOverheadBytes = 512
 )
@@ -56,14 +50,13 @@ var processOutputBytes atomic.Int64
 type outputLimits struct {
 	guaranteedBytes   int64 // the run may always hold this much; 0 means that the memory is unknown
 	processLimitBytes int64 // it may hold more while all runs together stay within this limit
-	maxBytes          int64 // but never more than this
 	maxSpilledBytes   int64 // what a step may hold on disk, before it passes on the output of a call
 
 	// canSplit reports whether the run can be repeated in parts. Such a run gives way sooner, so that it doesn't take the
-	// memory from a run that would have to fail. It may be nil.
+	// memory from a run that would have to fail.
 	canSplit func() bool
 	// describe returns the failure of a run whose output has exceeded a size.
-	describe func(size string) *pb.Note
+	describe func(bytes int64) *processor.Failure
 }
 
 // allow reports whether a run may hold ownBytes, while all runs together hold allBytes.
@@ -75,7 +68,7 @@ func (l *outputLimits) allow(ownBytes, allBytes int64) bool {
 	if fits(l.processLimitBytes/2, maxDivisibleOutputBytes) {
 		return true
 	}
-	return fits(l.processLimitBytes, l.maxBytes) && (l.canSplit == nil || !l.canSplit())
+	return fits(l.processLimitBytes, maxBundleOutputBytes) && !l.canSplit()
 }
 
 // bundleOutputLimits returns the limits for a run over a bundle. A batch whose size the user has chosen is split only
@@ -84,51 +77,28 @@ func (st *statelessSteps) bundleOutputLimits(a *processor.Attempt, b *bundle) ou
 	return outputLimits{
 		guaranteedBytes:   a.MemoryBytes / outputMemoryDivisor / int64(maxConcurrentBundles(st.plan, st.job)),
 		processLimitBytes: st.workerMemoryBytes / outputMemoryDivisor,
-		maxBytes:          maxBundleOutputBytes,
 		maxSpilledBytes:   st.maxSpilledOutputBytes(),
 		canSplit: sync.OnceValue(func() bool {
 			_, second := bisectChunks(b.chunks, st.dialect)
 			policy := batchPolicyFromSpec(st.plan, st.job.GetSpec())
 			return len(second) > 0 && !policy.IsExplicit()
 		}),
-		describe: func(size string) *pb.Note {
+		describe: func(bytes int64) *processor.Failure {
 			first, _ := bisectChunks(b.chunks, st.dialect) // the user sees this failure only for a single record
 			record := fmt.Sprintf("the record at offset %d of %s", first[0].From, first[0].DisplayName)
-			return note.StreamOutputTooLarge.New("input", record, "size", size, "advice", "set --max-bad to make such records dead letters")
+			return oversizedOutputFailure(record, bytes, "set --max-bad to make such records dead letters")
 		},
 	}
 }
 
 // maxSpilledOutputBytes exceeds the limits for memory, because a later step may discard most of a call's output.
 func (st *statelessSteps) maxSpilledOutputBytes() int64 {
-	return min(cmp.Or(st.workerMemoryBytes, maxEpochOutputBytes), maxEpochOutputBytes)
+	return min(cmp.Or(st.workerMemoryBytes, maxDiskOutputBytes), maxDiskOutputBytes)
 }
 
 // maxQueuedResultBytes returns how much output of finished bundles may wait in the driver's queue.
 func (d *driver) maxQueuedResultBytes(a *processor.Attempt) int64 {
 	return max(a.MemoryBytes, d.workerMemoryBytes) / outputMemoryDivisor
-}
-
-// runChainOnDriver is like runChain, for steps after the stream's state.
-func (d *driver) runChainOnDriver(
-	ctx context.Context, a *processor.Attempt, steps []chain.PreparedStep, batches processor.Records, to *sink.EpochResults,
-) error {
-	limits := outputLimits{
-		guaranteedBytes:   a.MemoryBytes / epochOutputMemoryDivisor,
-		processLimitBytes: d.workerMemoryBytes / epochOutputMemoryDivisor,
-		maxBytes:          math.MaxInt64, // the result of a query is finite
-		maxSpilledBytes:   d.maxSpilledOutputBytes(),
-		describe: func(size string) *pb.Note {
-			const input = "one commit of the steps after GROUP BY, DISTINCT or --state-by"
-			return note.StreamOutputTooLarge.New("input", input, "size", size, "advice", "use shorter windows or a smaller --batch")
-		},
-	}
-	if slices.ContainsFunc(steps, func(s chain.PreparedStep) bool { _, is := s.Step.(*userCodeStep); return is }) {
-		limits.maxBytes = maxEpochOutputBytes
-	}
-
-	ctx, a, budget := limits.begin(ctx, a)
-	return budget.end(d.runChain(ctx, a, steps, batches, budget.limit(to)))
 }
 
 // outputBudget counts the output of one run of steps. Only one step writes to it at a time.
@@ -181,8 +151,7 @@ func (b *outputBudget) charge(bytes int64) error {
 
 // failRun cancels the run, because its output has grown to the given size.
 func (b *outputBudget) failRun(bytes int64) {
-	size := resources.FormatMemory(max(bytes>>20, 1) << 20) // rounded down to whole MiB
-	b.failure.CompareAndSwap(nil, processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, b.describe(size)))
+	b.failure.CompareAndSwap(nil, b.describe(bytes))
 	b.cancelRun(b.failure.Load())
 }
 
@@ -208,6 +177,13 @@ func (o limitedOutput) WriteRecords(batch arrow.RecordBatch) error {
 		return err
 	}
 	return o.results.WriteRecords(batch)
+}
+
+// oversizedOutputFailure returns the failure of a run whose output for some input has grown to the given size.
+func oversizedOutputFailure(input string, bytes int64, advice string) *processor.Failure {
+	size := resources.FormatMemory(max(bytes>>20, 1) << 20) // rounded down to whole MiB
+	detail := note.StreamOutputTooLarge.New("input", input, "size", size, "advice", advice)
+	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, detail)
 }
 
 // asOversizedOutput returns the failure of a run whose output was too large, or nil if err is something else.

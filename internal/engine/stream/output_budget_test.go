@@ -40,6 +40,7 @@ func runInSmallSlot(t *testing.T, query string, records int) (*measuringSink, er
 	to := &measuringSink{flakyTableWriter: flakyTableWriter{flakyTable: &flakyTable{random: rand.New(rand.NewPCG(1, 1))}}}
 	p := newLeaseRunner(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{}, from, from, to.flakyTable, func(deps *stream.Deps) {
 		deps.CheckpointInterval = time.Hour
+		deps.MemoryBytes = smallSlotBytes
 		deps.OpenSink = func() (sink.Sink, error) { return to, nil }
 	})
 	defer p.closeStep()
@@ -69,6 +70,16 @@ func TestOutput_OfManyRecordsIsCommittedInParts(t *testing.T) {
 	}
 }
 
+func TestOutput_AfterStateMayExceedMemory(t *testing.T) {
+	const records, rowsEach = 200, 700 // 140 MB
+	for _, query := range []string{"SELECT DISTINCT key FROM input", countWindows} {
+		to, err := runInSmallSlot(t, query+"; "+kilobyteRows("input", fmt.Sprint(rowsEach)), records)
+		if err != nil || to.rows != records*rowsEach {
+			t.Errorf("%s: %d rows: %v", query, to.rows, err)
+		}
+	}
+}
+
 func TestOutput_TooLargeForOneCommitStopsStream(t *testing.T) {
 	const hugeForOne = "if(key = 'k7', 200000, 1)"
 	for _, c := range []struct {
@@ -76,8 +87,8 @@ func TestOutput_TooLargeForOneCommitStopsStream(t *testing.T) {
 		maxRows          int64
 	}{
 		{kilobyteRows("input", hugeForOne), "the record at offset 7 of f", 7},
-		{"SELECT DISTINCT key FROM input; " + kilobyteRows("input", hugeForOne), "one commit", 7},
-		{countWindows + "; " + kilobyteRows("input", hugeForOne), "one commit", 0},
+		{"SELECT DISTINCT key FROM input; " + kilobyteRows("input", hugeForOne), "the steps after", 7},
+		{countWindows + "; " + kilobyteRows("input", hugeForOne), "the steps after", 0},
 	} {
 		to, err := runInSmallSlot(t, c.query, 20)
 		failure, _ := errors.AsType[*processor.Failure](err)

@@ -316,7 +316,7 @@ func (w *Webhook) parseRows(r *sink.EpochResults) (rows []keyedRow, err error) {
 
 	identities := slices.Collect(bytes.Lines(identityText))
 	for line := range bytes.Lines(text) {
-		row := keyedRow{rowJSON: bytes.Clone(bytes.TrimSpace(line)), rowIdentity: bytes.TrimSpace(identities[len(rows)])}
+		row := keyedRow{rowJSON: bytes.Clone(bytes.TrimSpace(line)), rowIdentity: bytes.Clone(bytes.TrimSpace(identities[len(rows)]))}
 		row.keyIdentity, err = w.extractKey(row.rowIdentity)
 		if err != nil {
 			return nil, err

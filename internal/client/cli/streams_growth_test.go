@@ -209,3 +209,62 @@ func TestStreamGrowth_ContinuesFromBookmark(t *testing.T) {
 		w.want(got, 0, strings.ReplaceAll(c.want, " ", "\n")+"\n")
 	}
 }
+
+func TestStreamGrowth_KeepsWrittenIntegersReadable(t *testing.T) {
+	skipWithoutSQL(t)
+	const job = "source: {stdin: true}\nfollow: {}\nstages: [{sql: FROM input}]\nsink: {format: parquet, files: {folder: o, every: 1s}}"
+	w := newWorkspace(t, map[string]string{"job.yaml": job})
+	cmd := w.newCommand("run", "-q", "job.yaml")
+	stdin := must.Get(cmd.StdinPipe())
+	p := &liveClient{t, harness.Start(t, cmd), stdin}
+	must.Get(io.WriteString(p.stdin, `{"id":9007199254740993,"n":1}`+"\n"))
+	hasWritten := func() bool { return len(must.Get(filepath.Glob(filepath.Join(w.dir, "o/*.parquet")))) > 0 }
+	if !harness.Eventually(harness.HangTimeout, hasWritten) {
+		t.Fatalf("no file was written: %s", p.Log)
+	}
+	w.want(p.finish(`{"id":1.5,"n":1.5}`+"\n"), 0, "")
+	w.want(w.run("", "run", "-q", "FROM input ORDER BY id", "o/"), 0,
+		"id,n\n1.500000000000000000,1.5\n9007199254740993.000000000000000000,1.0\n")
+}
+
+func TestStreamGrowth_RefusesTypeDependentState(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, nil)
+	const first, later = `{"k":1,"f":0.5,"u":{"a":1,"f":0.5}}`, `{"k":1.5,"f":0.5,"u":{"a":1.5,"f":0.5}}`
+	for queries, isRefused := range map[string]bool{
+		"SELECT 'v' || k x, count(*) FROM input GROUP BY ALL":                            true,
+		"SELECT DISTINCT k::VARCHAR FROM input":                                          true,
+		"SELECT DISTINCT ON (concat(u.a, 'x')) f FROM input":                             true,
+		"SELECT sum(k // 2) FROM input":                                                  true,
+		"SELECT count(*) FROM input WHERE hash(k + 1) % 2 = 0":                           true,
+		"SELECT to_json(u) x FROM input;SELECT count(DISTINCT x) FROM input":             true,
+		"SELECT 'v' || k, sum(k * 2)::VARCHAR, avg(k) FROM input WHERE k > 0 GROUP BY k": false,
+		"SELECT 'v' || f || u.f x, min(k), max(u.a) FROM input GROUP BY ALL":             false,
+		"SELECT DISTINCT ON (k) k::VARCHAR FROM input":                                   false,
+		"SELECT DISTINCT (k::BIGINT)::VARCHAR FROM input":                                false,
+		"SELECT 'v' || k FROM input":                                                     false,
+	} {
+		got := w.followFiles("json", first, later, strings.Split("--sql="+strings.ReplaceAll(queries, ";", ";--sql="), ";")...)
+		if (got.exitStatus != 0) != isRefused || strings.Contains(got.stderr, "depends on the type") != isRefused {
+			t.Errorf("%s: got %+v", queries, got)
+		}
+	}
+}
+
+func TestStreamGrowth_AdviceNamesLimitOfDeclaredStruct(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, nil)
+	got := w.followFiles("json", `{"id":1}`, `{"id":2,"v":{"a":1}}`, "--sql=FROM input")
+	w.want(got, 1, "id\n1\n", "--types 'v STRUCT(a BIGINT)'", "the type JSON")
+}
+
+func TestStreamGrowth_DeadLettersRecordsOfRefusedHeader(t *testing.T) {
+	skipWithoutSQL(t)
+	c := startClusterWithBooks(t)
+	for query, obstacle := range map[string]string{"SELECT DISTINCT * FROM input": "key of DISTINCT", "FROM input": "CSV output"} {
+		args := []string{"submit", "--follow", "--format=csv", "--key", obstacle[:3], query, "-"}
+		c.startClient(args...).exchange("id,v\n1,2\n", "id,v\n1,2\n").interrupt(syscall.SIGTERM)
+		got := c.runClientWithStdin("id,w,v\n2,x,3\n\n2,y,3\n", args...)
+		c.want(got, 1, "id,v\n", "2 bad records", obstacle, "--types 'w VARCHAR'")
+	}
+}

@@ -62,7 +62,7 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOpt
 		return o, err
 	}
 
-	if in.IgnoresBadRecord != nil && !in.IsFromStream {
+	if in.IgnoresUnknownFields || in.IgnoresBadRecord != nil && !in.IsFromStream {
 		r.ClosedColumns = nil
 	}
 	o = textreader.DecoderOptions{

@@ -156,14 +156,8 @@ func (p *planner) passThroughColumns(ctx context.Context, t *infer.TableSchema, 
 	if p.graph.hasBranches || !mayWidenToText && !hasEmpty {
 		return nil, nil
 	}
-	var queries []string // the queries of the leading SQL stages
-	for _, s := range p.spec.GetStages() {
-		if s.GetSql() == "" {
-			break
-		}
-		queries = append(queries, s.GetSql())
-	}
-	names, err := sqlsplit.PassThroughColumns(ctx, p.sqlEngine, queries, p.sourceTableWithPartitions(t.Columns, t.PartitionColumns))
+	table := p.sourceTableWithPartitions(t.Columns, t.PartitionColumns)
+	names, err := sqlsplit.PassThroughColumns(ctx, p.sqlEngine, leadingQueries(p.spec), table)
 
 	// An output that stores types depends on the type of an empty column too, so later numbers must restart the job.
 	sink := p.spec.GetSink()
@@ -174,6 +168,17 @@ func (p *planner) passThroughColumns(ctx context.Context, t *infer.TableSchema, 
 		names = slices.DeleteFunc(names, func(name string) bool { return format.FindColumn(t.Columns, name).GetEmpty() })
 	}
 	return names, err
+}
+
+// leadingQueries returns the queries of the SQL stages with which a job begins.
+func leadingQueries(spec *pb.JobSpec) (queries []string) {
+	for _, s := range spec.GetStages() {
+		if s.GetSql() == "" {
+			break
+		}
+		queries = append(queries, s.GetSql())
+	}
+	return queries
 }
 
 // inferSchema infers the format of a listing of the input, and writes the result to files, which becomes in.scanPlan.

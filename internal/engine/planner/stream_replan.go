@@ -3,10 +3,13 @@ package planner
 import (
 	"context"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source/infer"
@@ -77,5 +80,32 @@ func (p *planner) replanStreamWithNewColumns(ctx context.Context) error {
 	if err := p.source.useInferred(ctx, inferred, &connector.Listing{}, p.plan); err != nil {
 		return err
 	}
-	return p.buildStreamPlan(ctx, &StreamStart{})
+	if err := p.buildStreamPlan(ctx, &StreamStart{}); err != nil {
+		return err
+	}
+	return p.checkStateIgnoresGrowth(ctx)
+}
+
+// checkStateIgnoresGrowth fails if a record would contribute other values to the stream's state than it did before its
+// columns grew.
+func (p *planner) checkStateIgnoresGrowth(ctx context.Context) error {
+	queries := leadingQueries(p.spec)
+	stream := p.plan.GetStages()[0].GetSteps()[0].GetStream()
+	if len(queries) == 0 || len(stream.GetKept()) == 0 && len(stream.GetStateful()) == 0 {
+		return nil
+	}
+	if rest := p.spec.GetStages()[len(queries):]; len(rest) > 0 && len(rest[0].GetPythonOptions().GetStateBy()) > 0 {
+		var keys []string
+		for _, name := range rest[0].GetPythonOptions().GetStateBy() {
+			keys = append(keys, jobspec.QuoteIdentifierIfNeeded(name))
+		}
+		queries = append(queries, "SELECT DISTINCT "+strings.Join(keys, ", ")+" FROM input")
+	}
+
+	columns := format.WithColumns(p.newStreamColumns, stream.GetFolders())
+	name, err := sqlsplit.FindTypeDependentGrowth(ctx, p.sqlEngine, queries, p.sourceTableWithPartitions(columns, stream.GetFolders()))
+	if name == "" || err != nil {
+		return err
+	}
+	return processor.Fatal("its groups or keys have a value that depends on the type of %.100q", name)
 }

@@ -90,6 +90,8 @@ type Input struct {
 	IgnoresBadRecord func(*BadRecord) bool
 	// IsFromStream means that the parts come from a stream, whose columns may grow; see format.ColumnGrowth.
 	IsFromStream bool
+	// IgnoresUnknownFields means that JSON fields without a column are not errors, even if a step reads whole objects.
+	IgnoresUnknownFields bool
 	// MaxRecordBytes is the longest record allowed; never 0.
 	MaxRecordBytes int64
 	// FilesDir is the folder that contains the files that Part.FetchLocalPath returns. It is empty if the files are in

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"math/rand/v2"
 	"slices"
 	"strconv"
@@ -297,6 +298,31 @@ func TestAppendedInput_DeadLettersSurviveCrashes(t *testing.T) {
 		s.lines[27] = record{3, "late"}.line()
 		crashTwice(t, s)
 		wantOne(t, s, "late", "too late")
+	})
+}
+
+// The release accepted records that are now refused, and its offsets have no mark. Here the first driver reads a record
+// that both accept, which the test then exchanges.
+func TestAppendedInput_ReplaysWhatReleaseAccepted(t *testing.T) {
+	const query = "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input WHERE key <> '-' AND pad <> '' GROUP BY t, key"
+	synctest.Test(t, func(t *testing.T) {
+		s := newAppendedStream(t, query)
+		must.OK(t, s.newDriver().checkpointUntil(24))
+		s.sleepUntil(32)
+		s.newDriver().crashAfterLease()
+		s.lines[30] = strings.Replace(s.lines[30], `"x"`, "123", 1)
+		_, head, _ := strings.Cut(strings.TrimSuffix(string(s.to.offsets), "}"), `"Head":`)
+		head = strings.Replace(head, `"Exact":true,`, "", 1)
+		s.to.offsets = fmt.Appendf(nil, `{"Sum":%d,"Head":%s}`, crc32.ChecksumIEEE([]byte(head)), head)
+
+		// The next driver commits marked offsets, but leaves no checkpoint. Only records after the upgrade are refused.
+		s.lines[38] += strings.Replace(record{38, "a"}.line(), `"x"`, "456", 1)
+		s.sleepUntil(42)
+		s.newDriver().crashAfterLease()
+		s.finish()
+		if got := s.deadLetterTexts(); len(got) != 1 || !strings.Contains(got[0], "456") {
+			t.Errorf("got the dead letters %q", got)
+		}
 	})
 }
 

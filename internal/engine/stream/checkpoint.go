@@ -81,6 +81,11 @@ type progress struct {
 	// EvolvedColumns lists the input's columns if they have grown since the plan was made. Only the first line of a
 	// checkpoint has this field.
 	EvolvedColumns []*workpb.Column `json:"Grown,omitempty"`
+	// ReadsExactly is missing if the writer predates growing columns. Such a driver ignored unknown fields, and stored
+	// any value in a column of text, so a replay of its input must do the same.
+	ReadsExactly bool `json:"Exact,omitempty"`
+	// FieldsBeyondDouble lists the fields of the result in which a typed output has an integer that a DOUBLE would round.
+	FieldsBeyondDouble []string `json:"LongIntegers,omitempty"`
 	// PendingRows is the number of state rows that belong to groups whose last change is not written yet. These
 	// rows come first in a checkpoint.
 	PendingRows int64 `json:",omitempty"`
@@ -336,6 +341,7 @@ func (d *driver) beginCheckpoint(ctx context.Context, to io.Writer) (stateSnapsh
 	header := d.progress
 	header.StateTypes = stateColumnTypes(d.plan)
 	header.EvolvedColumns = d.evolvedColumns
+	header.ReadsExactly = d.replayTarget == nil || d.replayTarget.ReadsExactly
 	line, err := json.Marshal(&header)
 	if err != nil {
 		return nil, err

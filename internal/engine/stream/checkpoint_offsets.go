@@ -31,6 +31,8 @@ type windowClose struct {
 	ClosedBefore watermark.UnixMicros `json:"Ended"`
 	// IsTableRefresh is true if this entry records a change of the table snapshots instead of a window close.
 	IsTableRefresh bool `json:"NewTables,omitempty"`
+	// EndsLenientInput is true if this entry records where a driver without progress.ReadsExactly stopped.
+	EndsLenientInput bool `json:"Lenient,omitempty"`
 }
 
 // committedOffsets is the progress that a sink commits together with the results.
@@ -52,6 +54,7 @@ func (d *driver) encodeOffsets() ([]byte, error) {
 	}
 	offsets.HasPendingGroups = d.state != nil && d.state.hasPendingGroups
 	offsets.LatestDeadLetters = d.deadLetterLog.latest
+	offsets.ReadsExactly = true
 	offsets.CheckpointID = ""
 	offsets.SavedWatermarks = nil
 	offsets.FileDeletedAt = nil

@@ -131,6 +131,8 @@ func (d *driver) resumeFromReplacedJob(ctx context.Context, offsets *committedOf
 	target.KnownFiles = offsets.KnownFiles
 	target.CommitCount = offsets.CommitCount
 	target.Bookmark = offsets.Bookmark
+	target.ReadsExactly = offsets.ReadsExactly
+	target.FieldsBeyondDouble = offsets.FieldsBeyondDouble
 	target.Epoch = offsets.Epoch
 	target.Positions = offsets.Positions
 	target.WindowsClosedBefore = watermark.MinTime

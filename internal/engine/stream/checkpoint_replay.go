@@ -73,10 +73,23 @@ func (l *leasedDriver) replayToCommittedOffsets() error {
 
 	l.progress = target.progress
 	l.closeHistory = target.WindowCloses
+	if !target.ReadsExactly { // the next offsets will have the mark, but may be replayed from the same checkpoint
+		end.EndsLenientInput = true
+		l.closeHistory = append(slices.Clip(l.closeHistory), end)
+	}
 	l.olderCheckpointEpoch = target.ClosesAfterEpoch
 	l.state.hasPendingGroups = l.state.hasPendingGroups && target.HasPendingGroups
 	l.replayTarget = nil
 	return nil
+}
+
+// isReplayLenient reports whether the next bundle repeats input that a driver without progress.ReadsExactly has read.
+func (d *driver) isReplayLenient() bool {
+	if d.replayTarget == nil {
+		return false
+	}
+	ahead := closesAfterEpoch(d.replayTarget.WindowCloses, max(d.Epoch, d.lastQueuedClose.Epoch))
+	return !d.replayTarget.ReadsExactly || slices.ContainsFunc(ahead, func(c windowClose) bool { return c.EndsLenientInput })
 }
 
 // isRebuildingState reports whether the driver is rebuilding an earlier job's state, in this job's first lease.

@@ -490,6 +490,7 @@ func (l *leasedDriver) commitResults() error {
 	defer l.pendingResults.Release()
 	count := l.pendingResults.RecordCount()
 	size := l.pendingResults.SizeBytes()
+	l.recordFieldsBeyondDouble(l.pendingResults.Records)
 
 	switch {
 	case l.buffersResults():

@@ -129,6 +129,7 @@ func (l *leasedDriver) enqueueBundle(chunks []sources.Chunk, now time.Time) bool
 		maySkipBadRecords:  l.attempt.MaySkipBadRecords,
 		blameCrashOnRecord: l.blamesCrashOnRecord(),
 		anyRecordPassed:    l.hasProcessedRecord.Load(),
+		isLenient:          l.isReplayLenient(),
 	}
 	return true
 }

@@ -39,6 +39,7 @@ type bundle struct {
 	maySkipBadRecords  bool // the job may dead-letter bad records
 	blameCrashOnRecord bool // a crash is blamed on a record; see blamesCrashOnRecord
 	anyRecordPassed    bool // at least one record has passed through the steps, on some executor
+	isLenient          bool // the records were first read by a driver without progress.ReadsExactly
 
 	callFailurePolicy // like id, set separately for each run, in that run's copy of the bundle
 }

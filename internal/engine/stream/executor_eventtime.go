@@ -27,7 +27,7 @@ import (
 
 // runRowSteps runs the steps over the chunks of one fragment, and also the event time query if the plan has one.
 func (r *bundleRun) runRowSteps(a *processor.Attempt, chunks []sources.Chunk, to *sink.EpochResults) error {
-	in := r.chunksAsInput(chunks)
+	in := r.bundleInput(chunks)
 	if len(r.eventTimeSteps) == 0 {
 		return r.runStepsBeforeEventTime(a, r.rowSteps, in, to)
 	}

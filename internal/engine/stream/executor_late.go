@@ -152,7 +152,7 @@ func (r *bundleRun) findAndKeepLateRecords(chunks []sources.Chunk, late lateTime
 	again := r.newBundleRun(r.ctx, r.attempt, r.bundle)
 	defer again.output.Release()
 	again.attempt.MaySkipBadRecords = true
-	if err := chain.Run(r.ctx, again.attempt, steps, r.chunksAsInput(chunks), &again.output); err != nil {
+	if err := chain.Run(r.ctx, again.attempt, steps, r.bundleInput(chunks), &again.output); err != nil {
 		return err
 	}
 	return r.keepLateRecords(chunks, again.output.Records, again.badRecords, late)
@@ -215,8 +215,8 @@ type sourceRecord struct {
 
 // listRecords returns the records of chunks, except for those at the skipped places, and for blank lines that are no
 // records.
-func (r *bundleRun) listRecords(chunks []sources.Chunk, skipped map[recordPlace]bool) (records []sourceRecord, _ error) {
-	skipsBlankLines := r.inputTemplate.Format != pb.Format_FORMAT_LINES
+func (st *statelessSteps) listRecords(chunks []sources.Chunk, skipped map[recordPlace]bool) (records []sourceRecord, _ error) {
+	skipsBlankLines := st.inputTemplate.Format != pb.Format_FORMAT_LINES
 	for _, chunk := range chunks {
 		for at, n := 0, 0; at < len(chunk.Text); n++ {
 			record := sourceRecord{recordPlace{chunk.DisplayName, chunk.From + int64(at)}, chunk.Text[at:]}
@@ -224,7 +224,7 @@ func (r *bundleRun) listRecords(chunks []sources.Chunk, skipped map[recordPlace]
 				record.offset = chunk.MessageEnds[n].Position - 1
 				record.text = record.text[:chunk.MessageEnds[n].Bytes]
 			} else {
-				record.text = record.text[:r.dialect.FirstRecordEnd(record.text, true)]
+				record.text = record.text[:st.dialect.FirstRecordEnd(record.text, true)]
 			}
 			at += len(record.text)
 			records = append(records, record)
@@ -234,7 +234,7 @@ func (r *bundleRun) listRecords(chunks []sources.Chunk, skipped map[recordPlace]
 		return skipped[record.recordPlace] || skipsBlankLines && len(bytes.TrimSpace(record.text)) == 0
 	})
 
-	spec := r.job.GetSpec().GetSource()
+	spec := st.job.GetSpec().GetSource()
 	for i := 0; i < len(records) && spec.GetEncoding() != ""; i++ {
 		decoded, err := source.DecodeToUTF8(records[i].text, spec)
 		if err != nil {

@@ -84,6 +84,9 @@ func (r *bundleRequest) codeFields(c *peer.Codec) {
 	peer.Bool(c, &r.holdsFailedRecords)
 	peer.Bool(c, &r.isLastTry)
 	peer.Bool(c, &r.skipsRetries)
+	if peer.HasTrailingFields(c, r.isLenient) {
+		peer.Bool(c, &r.isLenient)
+	}
 }
 
 func codeChunk(c *peer.Codec, chunk *sources.Chunk) {

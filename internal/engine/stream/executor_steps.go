@@ -239,6 +239,12 @@ func bisectChunks(chunks []sources.Chunk, dialect *textreader.Dialect) (first, s
 
 // runSteps runs the row steps over chunks, and then the partial aggregation if the plan has one.
 func (r *bundleRun) runSteps(chunks []sources.Chunk) error {
+	accepted, err := r.rejectUnknownHeaders(chunks)
+	if err != nil || len(accepted) == 0 && len(chunks) > 0 {
+		return err
+	}
+	chunks = accepted
+
 	if r.plan.GetWindow() != nil {
 		if err := r.runWindowed(chunks); err != nil {
 			return err
@@ -246,7 +252,7 @@ func (r *bundleRun) runSteps(chunks []sources.Chunk) error {
 		if err := r.countNullTimeRows(); err != nil {
 			return err
 		}
-	} else if err := chain.Run(r.ctx, r.attempt, r.rowSteps, r.chunksAsInput(chunks), r.outputBudget.limit(&r.output)); err != nil {
+	} else if err := chain.Run(r.ctx, r.attempt, r.rowSteps, r.bundleInput(chunks), r.outputBudget.limit(&r.output)); err != nil {
 		return err
 	}
 	if len(r.partialAggSteps) == 0 {
@@ -312,7 +318,7 @@ func (r *bundleRun) tryRunFragmentsTogether(fragments [][]sources.Chunk) (succee
 
 	var output sink.EpochResults
 	defer output.Release()
-	in := r.chunksAsInput(slices.Concat(fragments...))
+	in := r.bundleInput(slices.Concat(fragments...))
 	if err := chain.Run(r.ctx, r.attempt, r.rowSteps, in, r.outputBudget.limit(&output)); err != nil || output.RecordCount() != total {
 		return false, err
 	}
@@ -352,6 +358,14 @@ func splitBatchesAtRow(batches []arrow.RecordBatch, rows int64) (first, rest []a
 		rows -= batch.NumRows()
 	}
 	return first, nil
+}
+
+// bundleInput is like chunksAsInput, but heeds the bundle's isLenient.
+func (r *bundleRun) bundleInput(chunks []sources.Chunk) processor.Input {
+	in := r.chunksAsInput(chunks)
+	in.IsFromStream = !r.isLenient
+	in.IgnoresUnknownFields = r.isLenient
+	return in
 }
 
 // chunksAsInput wraps chunks as the input of the first step.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/millrace/millrace/internal/contract/note"
@@ -46,7 +47,7 @@ type growthState struct {
 func (g *growthState) isDecisionDue() bool { return g.undecidedBytes > 0 }
 
 // canReadInputAgain reports whether a later job can read the records that this job leaves unprocessed.
-func (d *driver) canReadInputAgain() bool { return !d.job.GetSpec().GetSource().GetStdin() }
+func (st *statelessSteps) canReadInputAgain() bool { return !st.job.GetSpec().GetSource().GetStdin() }
 
 // screenInput returns how many bytes at the start of chunks can be processed without a decision about the columns. It
 // also explains, by position, the misfits among them, which will become dead letters.
@@ -69,10 +70,7 @@ func (l *leasedDriver) screenInput(chunks []sources.Chunk) (readyBytes int64, re
 // admitInput returns the part of a bundle's input that may be queued, and the result of screenInput for that part. It
 // returns the rest to the buffer.
 func (l *leasedDriver) admitInput(chunks []sources.Chunk) (admitted []sources.Chunk, refusedRecords map[int64]string) {
-	hasOtherHeader := slices.ContainsFunc(chunks, func(c sources.Chunk) bool {
-		return c.Columns != nil && len(l.columnGrowth(l.job.GetPlan().GetColumns()).ForHeader(c.Columns)) > 0
-	})
-	mustScreen := isDistributed(l.plan) || l.growth.mustStop || hasOtherHeader
+	mustScreen := isDistributed(l.plan) || l.growth.mustStop || slices.ContainsFunc(chunks, l.hasUnknownHeader)
 	if !mustScreen || !l.mayGrow() {
 		return chunks, nil
 	}
@@ -246,6 +244,10 @@ func explainRefusal(changed []*workpb.Column, obstacle string) string {
 	if len(declaration) > maxDeclarationBytes { // JSON can hold the same values
 		declaration = format.DeclareColumns([]*workpb.Column{{Name: changed[0].GetName(), Type: "JSON"}})
 	}
+	advice := note.FormatFlag("", "types", declaration)
+	if strings.Contains(declaration, "STRUCT(") {
+		advice += " (a declared STRUCT ignores any other fields, whereas the type JSON keeps them)"
+	}
 	return fmt.Sprintf("it needs other columns, but %s: declare them with %s, and start the stream over with another output; "+
-		"or select only the other columns", obstacle, note.FormatFlag("", "types", declaration))
+		"or select only the other columns", obstacle, advice)
 }

@@ -128,7 +128,7 @@ func (l *leasedDriver) findStateObstacle(plan *workpb.StreamStep) (obstacle stri
 	return "", nil
 }
 
-const roundingObstacle = "they would round or change values in the stream's groups"
+const roundingObstacle = "they would round or change values in the stream's groups or output"
 
 // withExactDecimals returns a copy of changed columns in which integers widen to a DECIMAL instead of a DOUBLE.
 func withExactDecimals(changed []*workpb.Column) (exact []*workpb.Column) {
@@ -211,16 +211,44 @@ func (l *leasedDriver) findSinkObstacle(result []*workpb.Column) (obstacle strin
 		}
 	}
 
-	// Readers can unite integers with decimal numbers, but they would convert other values to the earlier text.
+	// Readers can unite integers with a number type that holds them, but they would convert other values to the earlier text.
 	if storesTypes(l.job) {
 		before := leafTypes(plan.GetResultColumns())
-		for path := range retypedLeaves(plan.GetResultColumns(), result) {
+		for path, to := range retypedLeaves(plan.GetResultColumns(), result) {
 			if before[path].ID() == arrow.STRING {
 				return fmt.Sprintf("the output already stores %.100q as text", path), nil
+			}
+			if to != nil && to.ID() == arrow.FLOAT64 && slices.Contains(l.FieldsBeyondDouble, path) {
+				return roundingObstacle, nil
 			}
 		}
 	}
 	return "", nil
+}
+
+// recordFieldsBeyondDouble updates progress.FieldsBeyondDouble for results that are about to be written.
+func (d *driver) recordFieldsBeyondDouble(results []arrow.RecordBatch) {
+	if !storesTypes(d.job) {
+		return
+	}
+	inspect := func(path string, values arrow.Array) {
+		decimal, isDecimal := values.DataType().(*arrow.Decimal128Type)
+		isInteger := values.DataType().ID() == arrow.INT64 || isDecimal && decimal.Scale == 0
+		if !isInteger || slices.Contains(d.FieldsBeyondDouble, path) {
+			return
+		}
+		for row := range values.Len() {
+			if !isIntegerThatFits(values, row, arrow.PrimitiveTypes.Float64) && values.IsValid(row) {
+				d.FieldsBeyondDouble = append(slices.Clip(d.FieldsBeyondDouble), path)
+				return
+			}
+		}
+	}
+	for _, batch := range results {
+		for i, column := range batch.Columns() {
+			format.VisitLeaves(batch.ColumnName(i), column, inspect)
+		}
+	}
 }
 
 // storesTypes reports whether a job's output keeps the types of its columns, as Parquet files do.

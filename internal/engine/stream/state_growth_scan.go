@@ -1,6 +1,7 @@
 package stream
 
 import (
+	"bytes"
 	"context"
 	"iter"
 	"slices"
@@ -33,8 +34,8 @@ func (d *driver) mayGrow() bool {
 }
 
 // decodedColumns describes how the first step reads the input. The results are nil if the step takes the text itself.
-func (d *driver) decodedColumns() (closed []string, columns []*workpb.Column) {
-	for _, step := range slices.Concat(d.plan.GetRows(), d.plan.GetPartial()) {
+func (st *statelessSteps) decodedColumns() (closed []string, columns []*workpb.Column) {
+	for _, step := range slices.Concat(st.plan.GetRows(), st.plan.GetPartial()) {
 		if query := step.GetSql(); query != nil {
 			return query.GetMembers(), query.GetColumns()
 		}
@@ -44,14 +45,51 @@ func (d *driver) decodedColumns() (closed []string, columns []*workpb.Column) {
 }
 
 // columnGrowth returns the rules by which the given columns of the input grow.
-func (d *driver) columnGrowth(columns []*workpb.Column) format.ColumnGrowth {
-	closed, _ := d.decodedColumns()
+func (st *statelessSteps) columnGrowth(columns []*workpb.Column) format.ColumnGrowth {
+	closed, _ := st.decodedColumns()
 	return format.ColumnGrowth{
-		Format: d.inputTemplate.Format, Columns: columns, ClosedColumns: closed,
-		AllText:       d.job.GetSpec().GetSource().GetAllText(),
-		CopiedColumns: d.job.GetPlan().GetPassedOn(),
-		WritesCSV:     d.job.GetPlan().GetResultFormat() == pb.Format_FORMAT_CSV,
+		Format: st.inputTemplate.Format, Columns: columns, ClosedColumns: closed,
+		AllText:       st.job.GetSpec().GetSource().GetAllText(),
+		CopiedColumns: st.job.GetPlan().GetPassedOn(),
+		WritesCSV:     st.job.GetPlan().GetResultFormat() == pb.Format_FORMAT_CSV,
 	}
+}
+
+// columnsForHeader returns the columns that the steps would read from a chunk of CSV, but that the stream lacks.
+func (st *statelessSteps) columnsForHeader(chunk sources.Chunk) []*workpb.Column {
+	return st.columnGrowth(st.job.GetPlan().GetColumns()).ForHeader(chunk.Columns)
+}
+
+func (st *statelessSteps) hasUnknownHeader(chunk sources.Chunk) bool {
+	return chunk.Columns != nil && len(st.columnsForHeader(chunk)) > 0
+}
+
+// rejectUnknownHeaders dead-letters the records whose CSV header needs columns that the driver has refused, and returns
+// the other chunks. The reader would instead ignore those columns. The driver's decision isn't needed, so a replay
+// rejects the same records.
+func (r *bundleRun) rejectUnknownHeaders(chunks []sources.Chunk) (others []sources.Chunk, _ error) {
+	if r.canReadInputAgain() || r.isLenient || !slices.ContainsFunc(chunks, r.hasUnknownHeader) {
+		return chunks, nil
+	}
+	for _, chunk := range chunks {
+		if !r.hasUnknownHeader(chunk) {
+			others = append(others, chunk)
+			continue
+		}
+		records, err := r.listRecords([]sources.Chunk{chunk}, nil)
+		if err != nil {
+			return nil, err
+		}
+		reason := explainRefusal(r.columnsForHeader(chunk), "the stream can't add them")
+		r.attempt.ReportRead(int64(len(records)), int64(len(chunk.Text)))
+		for _, record := range records {
+			bad := format.NewBadRecord(chunk.DisplayName, record.offset, bytes.TrimRight(record.text, "\r\n"), reason)
+			if err := r.attempt.SkipBadRecord(bad); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return others, nil
 }
 
 // findMisfits yields the records of chunks that need other columns than the given ones, in order.
@@ -60,9 +98,15 @@ func (l *leasedDriver) findMisfits(chunks []sources.Chunk, columns []*workpb.Col
 	return func(yield func(misfit) bool) {
 		offset := int64(0)
 		for _, chunk := range chunks {
-			added := growth.ForHeader(chunk.Columns)
-			if len(added) > 0 && !yield(misfit{offset: offset, position: chunk.From, file: chunk.DisplayName, changed: added}) {
-				return
+			if added := growth.ForHeader(chunk.Columns); len(added) > 0 {
+				records, _ := l.listRecords([]sources.Chunk{chunk}, nil) //nolint:errcheck // the steps will meet it again
+				for _, record := range records {
+					if !yield(misfit{offset: offset, position: record.offset, file: chunk.DisplayName, changed: added}) {
+						return
+					}
+				}
+				offset += int64(len(chunk.Text))
+				continue
 			}
 			for bad := range l.findBadRecords(chunk, columns) {
 				m := misfit{position: bad.Offset, file: bad.File, changed: growth.ForRecord(bad)}

@@ -86,6 +86,10 @@ func (s *jobService) CancelJob(ctx context.Context, r *pb.CancelJobRequest) (*pb
 	if len(r.GetReason()) > maxCancelReasonBytes {
 		return nil, rpc.InvalidFieldf("reason", "reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxCancelReasonBytes)
 	}
+	ctx = context.WithoutCancel(ctx) // a client that goes away must not leave the stream paused
+	if err := s.awaitLastCheckpoint(ctx, r.GetId()); err != nil {
+		return nil, err
+	}
 	view, err := s.applyJobEvent(ctx, r.GetId(), func(id model.JobID) ledger.Event {
 		return ledger.JobCancelled{Job: id, Reason: r.GetReason()}
 	})

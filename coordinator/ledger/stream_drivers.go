@@ -34,6 +34,18 @@ func (s *stage) driverLease() *lease {
 	return s.batches.List[0].Value.lease
 }
 
+// StreamDriverStatus reports whether a job is a live stream that has been planned, and whether a connected worker
+// holds the lease of its driver.
+func (l *Ledger) StreamDriverStatus(id model.JobID) (isStream, hasDriver bool) {
+	job := l.liveJobs[id]
+	if job == nil {
+		return false, false
+	}
+	stage := job.oldestOpenStage()
+	driver := stage.driverLease()
+	return stage.role == roleStream, driver != nil && driver.worker.IsAttached
+}
+
 // isStreamDriver reports whether the batch's leases run a stream's driver.
 func (b *batch) isStreamDriver() bool {
 	return b.stage.role == roleStream && b.kind == model.KindProcess

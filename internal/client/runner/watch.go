@@ -328,7 +328,8 @@ func (r *jobRun) reportEndedJob(rpcCtx context.Context, job *pb.Job) (err error)
 const lastCommitTimeout = 15 * time.Second
 
 // commitStreamOutput makes a stream that is about to be cancelled commit the results that it has buffered for its
-// sink. It pauses the stream, whose driver then writes a checkpoint and ends. Results for the client are not buffered.
+// sink. It pauses the stream, whose driver then writes a checkpoint and ends. Results for the client are not buffered,
+// and the coordinator's own, shorter wait for a checkpoint saves their dead letters.
 func (r *jobRun) commitStreamOutput(rpcCtx context.Context) {
 	job := r.latestJobStatus.Load()
 	if !job.GetFollows() || jobspec.ResultGoesToClient(r.spec.GetSink()) {

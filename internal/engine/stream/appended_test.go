@@ -39,6 +39,7 @@ type appendedStream struct {
 	keepsInput bool
 	follow     *pb.Follow
 	timeZone   string
+	damagedAt  time.Duration // if set, the source fails once the stream has this age
 
 	lock         sync.Mutex
 	driver       *testDriver // the only driver whose lease is not void
@@ -135,6 +136,9 @@ func (s *appendedStream) read(ctx context.Context, position int64, receive func(
 		if position < deleted && !s.keepsInput {
 			return fmt.Errorf("position %d is read, and the input before %d is deleted", position, deleted)
 		}
+		if s.damagedAt > 0 && time.Since(s.began) >= s.damagedAt {
+			return errDamagedInput
+		}
 
 		arrived := min(int(time.Since(s.began)/time.Second), len(s.lines))
 		text := strings.Join(s.lines[:arrived], "")[position:]
@@ -150,7 +154,10 @@ func (s *appendedStream) read(ctx context.Context, position int64, receive func(
 	return ctx.Err()
 }
 
-var errReplaced = errors.New("the stream has another driver")
+var (
+	errReplaced     = errors.New("the stream has another driver")
+	errDamagedInput = errors.New("the input is damaged")
+)
 
 // sleepUntil waits until the stream is the given number of seconds old.
 func (s *appendedStream) sleepUntil(second int) {

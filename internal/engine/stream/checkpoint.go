@@ -131,8 +131,10 @@ func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 		return d.resumeFromReplacedJob(ctx, offsets)
 	case offsets.Epoch <= d.Epoch && offsets.CommitCount <= d.CommitCount: // nothing was committed after the checkpoint
 	case d.statefulFunc != nil:
+		d.reportLostDeadLetters(offsets)
 		return d.replayChangelog(ctx, offsets)
 	case d.state == nil || offsets.IsFinished: // there is no state to rebuild
+		d.reportLostDeadLetters(offsets)
 		d.progress = offsets.progress
 	case offsets.Epoch <= d.Epoch: // the checkpoint is a late one from a driver that was replaced
 		return processor.Fatal("the stream's checkpoint doesn't lead to the last results in its output, because two drivers ran at once: " +

@@ -3,6 +3,7 @@ package stream
 import (
 	"cmp"
 	"context"
+	"errors"
 	"io"
 	"sync"
 	"time"
@@ -90,7 +91,7 @@ func (s *queryState) rowAndKeyCount() int64 {
 // checkpoint is then written in the background, while the stream continues.
 func (l *leasedDriver) needsAsyncCheckpoint() bool {
 	isFollowingInput := l.replayTarget == nil && !l.isPreparingTakeover() && !l.isDryRun
-	mustWait := l.buffersResults() || l.hasSchemaChanged || l.mustCheckpointBeforeInput()
+	mustWait := l.buffersResults() || l.hasSchemaChanged || l.postponedFailure != nil || l.mustCheckpointBeforeInput()
 	return isFollowingInput && !mustWait && l.state.rowAndKeyCount() >= largeStateRows
 }
 
@@ -123,10 +124,10 @@ func (l *leasedDriver) writeAsyncCheckpoint(to io.Writer) (err error) {
 	l.isCheckpointing = true
 	l.postponeReports()
 	for {
-		if err := l.applyDueEpoch(); err != nil {
+		if err := l.applyDueEpoch(); err != nil && !errors.Is(err, errFailurePostponed) {
 			return err
 		}
-		if isWritten := len(written) > 0; isWritten {
+		if isWritten := len(written) > 0; isWritten || l.postponedFailure != nil {
 			return nil
 		}
 

@@ -225,3 +225,18 @@ func (d *driver) checkpointDeadLetterLog() {
 	log.unlogged = bytes.Buffer{}
 	log.recovered = nil
 }
+
+// maxLostDeadLetters limits the dead letters that stand in for those that one crash has lost.
+const maxLostDeadLetters = 10_000
+
+// reportLostDeadLetters is called if the driver skips to the offsets without a replay. It reports an empty dead letter
+// for each of their UnsavedDeadLetters, so that the job doesn't end as if there had been none.
+func (d *driver) reportLostDeadLetters(offsets *committedOffsets) {
+	if offsets.UnsavedDeadLetters <= 0 || offsets.WriterJobID != d.job.GetJobId() {
+		return
+	}
+	lost := &processor.BadRecord{Offset: -1, Reason: "a bad record was left out just before the stream's worker failed, so its text and its error are lost"}
+	count := min(offsets.UnsavedDeadLetters, maxLostDeadLetters)
+	d.postponedReports = &postponedReports{}
+	d.postponedReports.reports.badRecords = slices.Repeat([]*processor.BadRecord{lost}, int(count))
+}

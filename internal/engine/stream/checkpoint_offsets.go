@@ -45,6 +45,9 @@ type committedOffsets struct {
 	ClosesAfterEpoch uint64        `json:"After"`
 	// HasPendingGroups is true if some groups have changes that the committed results don't include yet.
 	HasPendingGroups bool `json:"Pending,omitempty"`
+	// UnsavedDeadLetters is written only by version 0.1, which had no log of dead letters. It counts the bad records
+	// between the checkpoint and these offsets.
+	UnsavedDeadLetters int64 `json:",omitempty"`
 }
 
 // encodeOffsets encodes the offsets for the next commit. It leaves out the fields that only a checkpoint needs.

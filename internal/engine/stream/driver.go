@@ -43,6 +43,7 @@ import (
 type driver struct {
 	progress
 	*statelessSteps
+	originalColumns  []string           // the input's columns in the coordinator's plan
 	originalPlan     *workpb.StreamStep // the coordinator's plan, before any columns were added
 	hasSchemaChanged bool               // columns were added, so the next lease needs a new driver
 	growth           growthState
@@ -90,6 +91,8 @@ type driver struct {
 
 	postDistinctSteps []chain.PreparedStep // the steps after a DISTINCT
 	postponedReports  *postponedReports    // counts that the previous lease left unreported; may be nil
+
+	postponedFailure func(*leasedDriver) error // see failAfterCheckpoint; usually nil
 
 	bookmarkDraft *workpb.BookmarkDraft // the bookmark's planned commit; nil without a bookmark
 	store         store.Store
@@ -345,6 +348,9 @@ func (l *leasedDriver) run(from checkpointOpener, out io.Writer) (outcome leaseO
 	}
 
 	outcome, followErr := l.replayAndFollow()
+	if errors.Is(followErr, errFailurePostponed) {
+		followErr = nil
+	}
 	copyErr := waitForBookmarkCopy() // even after a failure, so that the copy doesn't outlive the lease
 	if err := cmp.Or(followErr, copyErr); err != nil {
 		return streamContinues, err
@@ -371,6 +377,9 @@ func (l *leasedDriver) run(from checkpointOpener, out io.Writer) (outcome leaseO
 func (l *leasedDriver) replayAndFollow() (leaseOutcome, error) {
 	if err := l.sendPostponedReports(); err != nil {
 		return streamContinues, err
+	}
+	if l.postponedFailure != nil {
+		return streamContinues, l.failAfterCheckpoint(l.postponedFailure)
 	}
 	if err := l.recoverDeadLetters(); err != nil {
 		return streamContinues, err

@@ -88,3 +88,17 @@ func (l *leasedDriver) applySkippedInput() error {
 	}
 	return nil
 }
+
+// errFailurePostponed ends a lease with a checkpoint; see failAfterCheckpoint.
+var errFailurePostponed = errors.New("the stream fails after its next checkpoint")
+
+// failAfterCheckpoint returns the error of fail, for a failure that leaves the state consistent with the positions. A
+// failed lease delivers no dead letters, and the job may end with it. So if the lease has any, it ends with a checkpoint
+// instead, and the next lease calls fail.
+func (l *leasedDriver) failAfterCheckpoint(fail func(*leasedDriver) error) error {
+	if l.deadLetterCount.Load() == 0 && !l.isCheckpointing {
+		return fail(l)
+	}
+	l.postponedFailure = fail
+	return errFailurePostponed
+}

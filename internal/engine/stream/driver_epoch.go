@@ -1,7 +1,6 @@
 package stream
 
 import (
-	"cmp"
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -78,6 +77,7 @@ func (l *leasedDriver) popFinishedBundles(e *epoch) (last *queueEntry, err error
 		if err := l.checkInitialFailures(result); err != nil {
 			return nil, err
 		}
+		l.reorderDeadLetters(task.bundle.chunks, result)
 		if err := l.reportBundleResult(result); err != nil {
 			return nil, err
 		}
@@ -177,9 +177,10 @@ func (l *leasedDriver) applyEpoch() error {
 
 	// If a bundle has failed, commit the bundles before it, but close no window, because its records are missing.
 	if last != nil && last.Value.err != nil {
-		commitErr := l.commitEpoch(e)
-		bundleErr := l.reportBundleFailure(last)
-		return cmp.Or(commitErr, bundleErr)
+		if err := l.commitEpoch(e); err != nil {
+			return err
+		}
+		return l.failAfterCheckpoint(func(l *leasedDriver) error { return l.reportBundleFailure(last) })
 	}
 
 	if last != nil { // a queued window close

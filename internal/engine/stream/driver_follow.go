@@ -50,8 +50,8 @@ func (l *leasedDriver) followInput() (leaseOutcome, error) {
 		l.rescaleAndReport(now)
 
 		// End the lease if there is a reason to.
-		if l.isRecalled() && l.leaseEndsAt.After(now.Add(stopGracePeriod)) {
-			l.leaseEndsAt = now.Add(stopGracePeriod)
+		if l.isRecalled() {
+			l.shortenRecalledLease(isCaughtUp, now)
 		}
 		if l.isStopRequested() && !l.isStopping() {
 			l.enqueueLastBatch(now)
@@ -62,7 +62,7 @@ func (l *leasedDriver) followInput() (leaseOutcome, error) {
 			l.warnDroppedBatch(now)
 			return streamEnded, nil
 		case sourceErr != nil:
-			return streamContinues, sourceErr
+			return streamContinues, l.failAfterCheckpoint(func(*leasedDriver) error { return sourceErr })
 		case newColumns != nil && l.canEvolveSchema(bufferedBytes):
 			l.beginSchemaEvolution(newColumns)
 			return streamContinues, nil
@@ -155,6 +155,17 @@ func (l *leasedDriver) gracePeriod() time.Duration {
 // isRecalled reports whether the coordinator waits for the lease's checkpoint, because the job is paused.
 func (l *leasedDriver) isRecalled() bool {
 	return l.attempt.IsRecalled != nil && l.attempt.IsRecalled()
+}
+
+// shortenRecalledLease ends the lease after stopGracePeriod, or at once if all its results are committed.
+func (l *leasedDriver) shortenRecalledLease(isCaughtUp bool, now time.Time) {
+	end := now.Add(stopGracePeriod)
+	if isCaughtUp && !l.buffersResults() {
+		end = now
+	}
+	if end.Before(l.leaseEndsAt) {
+		l.leaseEndsAt = end
+	}
 }
 
 // waitForWork blocks until a record arrives, a bundle finishes, a stop is requested, or the earliest non-zero time in

@@ -77,6 +77,7 @@ func (s *streamStep) newDriverForCheckpoint(ctx context.Context, a *processor.At
 
 	d := newDriver(plan, job)
 	d.originalPlan = s.plan
+	d.originalColumns = format.ColumnNames(s.job.GetPlan().GetColumns())
 	d.evolvedColumns = columns
 	d.growth = growthState{replan: s.deps.ReplanForColumns, needsBookmarkCopy: len(columns) > 0, refusals: map[string]string{}}
 	return d, nil

@@ -265,6 +265,6 @@ func TestStreamGrowth_DeadLettersRecordsOfRefusedHeader(t *testing.T) {
 		args := []string{"submit", "--follow", "--format=csv", "--key", obstacle[:3], query, "-"}
 		c.startClient(args...).exchange("id,v\n1,2\n", "id,v\n1,2\n").interrupt(syscall.SIGTERM)
 		got := c.runClientWithStdin("id,w,v\n2,x,3\n\n2,y,3\n", args...)
-		c.want(got, 1, "id,v\n", "2 bad records", obstacle, "--types 'w VARCHAR'")
+		c.want(got, 1, "", "2 bad records", obstacle, "--types 'w VARCHAR'")
 	}
 }

@@ -92,7 +92,7 @@ func TestWidening_HandlesColumnEmptyInSample(t *testing.T) {
 	}{
 		{[]string{"a.csv", "--sql", copied}, 0, "v\n9\n10\n", ""},
 		{[]string{"a.csv", "--sql", "SELECT sum(v) FROM input"}, 1, "", "--types 'v DOUBLE'"},
-		{[]string{"a.csv", "--sql", highest, "--follow", "--dry-run", "--max-bad", "0"}, 1, "", "--types 'v BIGINT'"},
+		{[]string{"a.csv", "--sql", highest, "--follow", "--dry-run", "--results", "final"}, 0, "v\n10\n", "v BIGINT"},
 		{[]string{"a.csv", "--sql", highest, "--follow", "--dry-run", "--results", "final", "--types", "v BIGINT"}, 0, "v\n10\n", ""},
 		{[]string{"a.csv", "--sql", "SELECT count(*) AS n FROM input WHERE note = 'end' GROUP BY ALL", "--follow", "--dry-run", "--results", "final"}, 0, "n\n2\n", ""},
 		{[]string{"a.json", "--sql", highest}, 1, "", "--types 'v DOUBLE'"},

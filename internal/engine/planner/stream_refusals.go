@@ -36,7 +36,10 @@ func (b *stageBuilder) checkStreamQuery(ctx context.Context, split *sqlsplit.Spl
 func (b *stageBuilder) freezeCurrentTime() error {
 	b.stepsUsingCurrentTime = nil
 	for _, stage := range append(b.node.ancestors(), b.node) {
-		if use := stage.currentTimeUse; (use.InCondition || use.InDecision) && !b.continuesUnchangedStream() {
+		use := stage.currentTimeUse
+		isWindowOrigin := b.window.GetNowUnixMicros() != 0 // which only aligns the windows, and is meant to stay
+		decides := use.InCondition || use.InBoolean || use.InKey && !isWindowOrigin
+		if decides && !b.continuesUnchangedStream() {
 			return processor.FatalWithNote(note.StoppedClock.New("stage", stage.name))
 		}
 	}

@@ -37,7 +37,7 @@ func sampleMessages(t testing.TB) (*bundleRequest, *bundleResponse) {
 	made := sink.EpochResults{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
 	bad := []*processor.BadRecord{{File: "f", Offset: -1, Record: []byte("r"), Reason: "\xfe", Trace: "t"}}
 	got := bundleResult{made, map[string]watermark.UnixMicros{"\xff": watermark.MinTime}, bad, map[string]int64{"c": -1}, nil, true, 1, []*processor.BadRecord{{Record: []byte("late"), IsLate: true}}, map[string]watermark.UnixMicros{"a": 7}, 1 << 63, &failedRecord{1, 2, 3, "down"}, 2, 3, 4, 5}
-	return &bundleRequest{queue.EntryID{Sequence: 7}, pieces, 5, watermark.MinTime, tables, grown, true, true, true, callFailurePolicy{true, true, true}}, &bundleResponse{true, 7, got, processor.Fatal("no")}
+	return &bundleRequest{queue.EntryID{Sequence: 7}, pieces, 5, watermark.MinTime, tables, grown, true, true, true, true, callFailurePolicy{true, true, true}}, &bundleResponse{true, 7, got, processor.Fatal("no")}
 }
 
 func TestWireMessages_RoundTripAllFields(t *testing.T) {

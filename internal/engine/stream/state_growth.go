@@ -210,9 +210,13 @@ func (l *leasedDriver) growColumns(
 func (l *leasedDriver) checkChange(columns []*workpb.Column, m *misfit) (refusal string, _ error) {
 	needed := format.DeclareColumns(m.changed)
 	obstacle, err := l.findGrowthObstacle(format.WithColumns(columns, m.changed))
-	if obstacle == roundingObstacle {
-		m.changed = withExactDecimals(m.changed)
-		obstacle, err = l.findGrowthObstacle(format.WithColumns(columns, m.changed))
+	for i := 0; i < len(m.changed) && obstacle == roundingObstacle; i++ {
+		// Only some of the columns may need a DECIMAL, so ask for each one alone.
+		one := m.changed[i : i+1]
+		if own, _ := l.findGrowthObstacle(format.WithColumns(columns, one)); own == roundingObstacle {
+			m.changed = format.WithColumns(m.changed, withExactDecimals(one))
+			obstacle, err = l.findGrowthObstacle(format.WithColumns(columns, m.changed))
+		}
 	}
 	if obstacle == "" {
 		return "", err

@@ -64,17 +64,19 @@ func (p *Plan) DependenceOnCurrentTime(
 	}), columns
 }
 
-// DecidesByCurrentTime reports whether a Boolean or a grouping key depends on the current time. This includes the
+// DecidesByCurrentTime reports whether a Boolean, and whether a grouping key, depends on the current time. This includes the
 // conditions of CASE and of an aggregate's FILTER. The arguments are those of DependenceOnCurrentTime.
-func (p *Plan) DecidesByCurrentTime(table int, inputUsesClock []bool, isClock func(function string, arguments int) bool) (decides bool) {
+func (p *Plan) DecidesByCurrentTime(
+	table int, inputUsesClock []bool, isClock func(function string, arguments int) bool,
+) (inBoolean, inKey bool) {
 	reachesClock := p.newClockTracer(table, inputUsesClock, isClock)
 	p.newColumnUses(func(e jsonObject, in []columnID) {
 		if stringField(objectField(e, "return_type"), "id") == "BOOLEAN" || isComparison(e) {
-			decides = decides || reachesClock(func(u *ColumnUses) { u.traceExpression(e, in, fieldUse{}) })
+			inBoolean = inBoolean || reachesClock(func(u *ColumnUses) { u.traceExpression(e, in, fieldUse{}) })
 		}
 	}).traceResult()
 
-	return decides || p.root.anyInSubtree(func(o *operator) bool {
+	return inBoolean, p.root.anyInSubtree(func(o *operator) bool {
 		return reachesClock(func(u *ColumnUses) { u.traceAsComputed(slices.Concat(o.groupingSets...)) })
 	})
 }

@@ -44,8 +44,9 @@ func isClockCall(n node) bool {
 type ClockUse struct {
 	// InCondition means that a WHERE or join condition depends on the time.
 	InCondition bool
-	// InDecision means that any Boolean, or a key of a GROUP BY, a DISTINCT or a window function, depends on the time.
-	InDecision bool
+	// InBoolean means that any Boolean depends on the time, and InKey that a key of a GROUP BY, a DISTINCT or a window
+	// function does.
+	InBoolean, InKey bool
 	// InResultColumns marks the result columns that are computed from the time.
 	InResultColumns []bool
 }
@@ -64,7 +65,7 @@ func (p *SplitPlan) TraceClockUse(ctx context.Context, q Querier, inputUsesClock
 	readsClock := mayReadClock
 	if plan, err := (&splitter{querier: q, columns: p.BatchColumns}).boundPlan(ctx, root); err == nil {
 		use.InCondition, use.InResultColumns = plan.DependenceOnCurrentTime(inputTableIndex(root), inputUsesClock, duckdb.IsClockFunction)
-		use.InDecision = plan.DecidesByCurrentTime(inputTableIndex(root), inputUsesClock, duckdb.IsClockFunction)
+		use.InBoolean, use.InKey = plan.DecidesByCurrentTime(inputTableIndex(root), inputUsesClock, duckdb.IsClockFunction)
 		readsClock = isClockCall // the plan has shown whether a name such as localtime is a column
 	}
 

@@ -121,8 +121,10 @@ func (p *appendParser) parse(text []byte, info *workpb.AppendInfo) []appendPart 
 
 // truncationReason says why a producer has marked a record as incomplete.
 func (p *appendParser) truncationReason(text []byte) string {
-	if _, err := p.format.SplitFields(text); errors.Is(err, textreader.ErrUnclosedQuote) && len(text) < api.MaxAppendBytes {
-		return err.Error()
+	if p.format.Format == textreader.CSV && len(text) < api.MaxAppendBytes {
+		if _, err := p.format.SplitFields(text); errors.Is(err, textreader.ErrUnclosedQuote) {
+			return err.Error()
+		}
 	}
 	return fmt.Sprintf("the record is longer than %d bytes, the limit of an append, "+
 		"so only its beginning is kept: shorten it, or follow a file", api.MaxAppendBytes-1)

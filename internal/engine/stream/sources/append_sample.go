@@ -47,7 +47,8 @@ func (s *appendSample) add(m InputMessage) {
 // parserFor guesses the format of an append.
 func (s *appendSample) parserFor(text []byte, producer string) *appendParser {
 	if s.json == nil {
-		s.json = &appendParser{format: TextFormat{Dialect: textreader.Dialect{Format: textreader.JSON}}, producers: map[string]ProducerState{}}
+		format := TextFormat{Dialect: textreader.Dialect{Format: textreader.JSON}}
+		s.json = &appendParser{format: format, producers: map[string]ProducerState{}}
 	}
 	start := bytes.TrimSpace(text)
 	looksLikeJSON := len(start) == 0 || start[0] == '{' || start[0] == '[' || bytes.Contains(text, []byte("\n{"))

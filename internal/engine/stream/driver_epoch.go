@@ -3,6 +3,7 @@ package stream
 import (
 	"time"
 
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/autotune"
 )
@@ -72,6 +73,12 @@ func (l *leasedDriver) popFinishedBundles(e *epoch) (last *queueEntry, err error
 		if l.wasWrittenOutOfOrder(task.bundle) {
 			result.output.Release()
 			result.badRecords = nil
+		}
+		// A bad record that the job doesn't allow fails its bundle, so that the lease's late records are delivered first.
+		if len(result.badRecords) > 0 && !task.bundle.maySkipBadRecords && l.deadLetterCount.Load() > 0 {
+			result.output.Release()
+			task.err = processor.Fatal("%s", result.badRecords[0].Reason)
+			return last, nil
 		}
 		e.output.MoveFrom(&result.output)
 		if err := l.checkInitialFailures(result); err != nil {

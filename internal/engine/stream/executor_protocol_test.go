@@ -46,13 +46,16 @@ func TestWireMessages_RoundTripAllFields(t *testing.T) {
 	onTime := *replied
 	onTime.lateRecords, onTime.newestLateWindows = nil, nil
 	requiredParts, _ := peer.Encode(onTime.codeFields) // the loop checks the error
+	exact := *asked
+	exact.isLenient = false
+	requiredRequestParts, _ := peer.Encode(exact.codeFields)
 	for from, to := range map[wireMessage]wireMessage{asked: gotRequest, replied: got} {
 		parts, err := peer.Encode(from.codeFields)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for n := range len(parts) + 1 {
-			isWhole := n == len(parts) || from == replied && n == len(requiredParts)
+			isWhole := n == len(parts) || from == replied && n == len(requiredParts) || from == asked && n == len(requiredRequestParts)
 			if err := peer.Decode(parts[:n], to.codeFields); (err == nil) != isWhole {
 				t.Fatalf("%d of %d parts: %v", n, len(parts), err)
 			}

@@ -184,7 +184,7 @@ func (j *Journal) reloadHeader(ctx context.Context) error {
 
 		j.Job.State = pb.JobState_JOB_STATE_CANCELLED
 		j.Job.Ended = j.Updated
-		j.Job.Retriable = j.HasBatches
+		j.Job.Retriable = j.HasBatches && !j.Job.GetFollows() // a stream continues from its bookmark instead
 		j.Job.Notes = append(j.Job.Notes, note.Cancelled.New("reason", "interrupted"))
 	}
 	return nil

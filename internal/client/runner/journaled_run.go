@@ -299,9 +299,10 @@ func (r *journaledRun) createJournal(ctx context.Context) (retainBytes int64, er
 		return 0, nil
 	case len(r.inputNamesByCopyPath) > 0, r.spec.GetSource().GetStdin():
 		h.Obstacle = "its input was a pipe or standard input (next time, save the input to a file)"
-	// A stream needs no log. If it fails, it saves its checkpoint at the end. If it is killed, its bookmark has a
-	// checkpoint.
+	// If a stream fails, it saves its checkpoint at the end. If it is killed, the next run continues from its bookmark,
+	// which is past the dead letters, so only a log can keep those. Without a bookmark, that run finds them again.
 	case h.Job.Follows:
+		h.HasBatches = h.Identity.GetBookmarkHash() != 0
 		retainBytes = maxUnloggedResultBytes
 	case r.localConfig.StoreURL != "":
 		h.HasBatches = true

@@ -194,15 +194,23 @@ var statefulStreams = []struct {
 		[]string{"1"}, []string{"320"}},
 }
 
-// runFileStreamUntil runs a stream from the folder in to the folder with the given name, and stops it with a signal when it
-// has written as many different rows as there are values. It checks that these rows have the values in the column v.
-func (c *cluster) runFileStreamUntil(signal syscall.Signal, name string, values []string, stages string, flags ...string) {
-	c.Helper()
+var joinedFields = sqlStages("SELECT k || n AS v FROM input")
+
+// spawnFileStream writes job.yaml, and starts its stream from the folder in to the folder with the given name.
+func (c *cluster) spawnFileStream(name, stages string, flags ...string) *process {
 	const job = "{source: {files: [in], format: csv}, follow: {}, stages: [%s], sink: {format: json, files: {folder: %s, every: 1s}}}"
 	c.write("job.yaml", fmt.Sprintf(job, stages, name))
-	defer c.remove("job.yaml")
 	p := c.spawn(c.binary, append([]string{"run", "--keep", "3650d", "job.yaml"}, flags...)...)
 	c.coordinator = p // so that a failure shows its log
+	return p
+}
+
+// runFileStreamUntil runs the stream of spawnFileStream, and stops it with a signal when it has written as many
+// different rows as there are values. It checks that these rows have the values in the column v.
+func (c *cluster) runFileStreamUntil(signal syscall.Signal, name string, values []string, stages string, flags ...string) {
+	c.Helper()
+	p := c.spawnFileStream(name, stages, flags...)
+	defer c.remove("job.yaml")
 	differentRows := func() []string { return slices.Compact(c.readRows(name)) }
 	c.eventually(name+" has all results", func() bool {
 		hasDiscardedState := p.log.HasLineWith("rebuild its open windows") // some results would never come

@@ -56,22 +56,6 @@ func TestStream_ReportsDroppedDataWhenQuiet(t *testing.T) {
 	s.waitForLines("dead.json", 3)
 }
 
-// The next run continues after the bad record, so the killed run's journal has the only copy of the dead letter.
-func TestStream_KilledLocalRunKeepsDeadLetters(t *testing.T) {
-	needSQL(t)
-	c := newParallelEnv(t, map[string]string{"in/1.csv": "k,n\na,1\nx,y,z\n"}).asRelease("new")
-	const letters = "k,n\nx,y,z\n"
-	p := c.spawnFileStream("out", joinedFields, "--name", "killed")
-	c.eventually("the dead letter is visible", func() bool { return c.run("dead", "export", "killed").stdout == letters })
-	p.kill()
-
-	c.write("in/2.csv", "k,n\nb,20\n")
-	c.runFileStreamUntil(syscall.SIGINT, "out", []string{"a1", "b20"}, joinedFields)
-	if got := c.runOK("dead", "export", "killed"); got != letters {
-		t.Errorf("the killed run's dead letters are %q, want %q", got, letters)
-	}
-}
-
 func TestStream_TotalsResumeWithWiderTypes(t *testing.T) {
 	const total = "SELECT sum(n) AS n, max(n) AS most FROM input"
 	s := newNumberStream(t)

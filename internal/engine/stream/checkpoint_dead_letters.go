@@ -28,7 +28,7 @@ import (
 //     rejects results, it writes another object, and the sink commits revised offsets.
 //  2. A checkpoint names the latest object, and includes the dead letters of all objects up to that one.
 //  3. A new driver reports the objects between the checkpoint's and that of the committed offsets. If it then meets one
-//     of their records again, it doesn't report it twice.
+//     of their records again, it doesn't report it twice. It writes a checkpoint before it processes new input.
 //  4. Objects are deleted once an accepted checkpoint includes them.
 //
 // The invariant: each dead letter before the committed offsets is either in an accepted checkpoint or in a later object

@@ -8,9 +8,12 @@ import (
 	"fmt"
 	"hash/crc32"
 	"slices"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -49,4 +52,31 @@ func TestAppendedInput_SourceFailureKeepsDeadLettersOfCommittedResults(t *testin
 			t.Errorf("got the dead letters %q", got)
 		}
 	})
+}
+
+// A failure after GROUP BY leaves a state that no checkpoint may save, and each retry fails at the same record.
+func TestAppendedInput_RetryDeliversDeadLettersBeforeFailingAgain(t *testing.T) {
+	const query = "SELECT time_bucket(INTERVAL '1 s', ts) AS t, key, if(count(*) > 1, error('boom'), 1) AS n FROM input GROUP BY t, key"
+	for _, isLarge := range []bool{false, true} {
+		if isLarge {
+			stream.AlwaysLarge(t)
+		}
+		synctest.Test(t, func(t *testing.T) {
+			s := newAppendedStream(t, query)
+			s.lines[25] += "not JSON\n"
+			s.lines[28] += s.lines[28]
+			d := s.newDriver()
+			must.OK(t, d.checkpointUntil(24))
+			d.crashAfterLease()
+			s.sleepUntil(32)
+			for range 2 {
+				if err := s.newDriver().checkpointUntil(1000); err == nil || !strings.Contains(err.Error(), "boom") {
+					t.Fatalf("got %v, want the query's error", err)
+				}
+				if got := s.deadLetterTexts(); !slices.Equal(got, []string{"not JSON"}) {
+					t.Errorf("got the dead letters %q", got)
+				}
+			}
+		})
+	}
 }

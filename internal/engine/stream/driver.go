@@ -405,9 +405,11 @@ func (l *leasedDriver) replayAndFollow() (leaseOutcome, error) {
 
 // mustCheckpointBeforeInput reports whether a checkpoint must be written before new records are processed. This is the
 // case after the table snapshots have changed. It is also the case in the first lease of a job with a bookmark, which
-// must record the job's starting point and column types.
+// must record the job's starting point and column types. Finally, recovered dead letters must reach the job first,
+// because the next record may be the one that made the earlier lease fail.
 func (l *leasedDriver) mustCheckpointBeforeInput() bool {
-	return l.lookupTables.needsCheckpoint || (l.bookmarkDraft != nil && l.attempt.StartPosition == 0)
+	hasRecoveredDeadLetters := len(l.deadLetterLog.recovered) > 0
+	return hasRecoveredDeadLetters || l.lookupTables.needsCheckpoint || (l.bookmarkDraft != nil && l.attempt.StartPosition == 0)
 }
 
 // buffersResults reports whether results are collected until the next checkpoint instead of being committed in each

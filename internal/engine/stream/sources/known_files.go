@@ -53,6 +53,9 @@ type KnownFile struct {
 	// fragment. Both are in Unix nanoseconds, and tell which rotated logs are newer than this one.
 	ModifiedAt int64 `json:"Time,omitempty"`
 	FoundAt    int64 `json:"Found,omitempty"`
+	// Archives has the hashes of the log's rotated files, separated by spaces. Only the fragment that the stream most
+	// recently began to follow has them; see rotation_archives.go.
+	Archives string `json:",omitempty"`
 	// Edition is set for a part file whose folder had a bookmark marker; see part_files.go.
 	Edition string `json:",omitempty"`
 }

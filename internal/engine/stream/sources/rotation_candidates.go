@@ -25,6 +25,7 @@ type candidateFile struct {
 	newFile
 	isListed    bool     // the file matches the input's pattern
 	startHashes []uint64 // see fileid.StartHashes
+	archiveHash string
 	// firstLineBytes is the length of the first line or the header, whichever is longer, up to fileid.HeadBytes.
 	firstLineBytes int64
 	isTaken        bool // the file contains a sought fragment
@@ -215,6 +216,7 @@ func (s *rotationSearch) describeCandidate(path string, info fs.FileInfo) *candi
 		newFile:        newFile{listing: listing, path: path, fileKey: key, size: file.readableBytes(listing)},
 		isListed:       s.isKeyListed[key],
 		startHashes:    fileid.StartHashes(start),
+		archiveHash:    archiveHash(start),
 	}
 }
 

@@ -18,13 +18,13 @@ type linkedLogs struct {
 }
 
 // findLinkedLogs returns the logs that are links into other folders within the data roots, by the target's folder.
-func (s *rotationSearch) findLinkedLogs(logs []*rotatedLog) map[string]linkedLogs {
+func (t *tailer) findLinkedLogs(logs []*rotatedLog) map[string]linkedLogs {
 	byFolder := map[string]linkedLogs{}
 	for _, log := range logs {
-		if info, err := s.source.DataRoots.Lstat(log.path); err != nil || info.Mode()&fs.ModeSymlink == 0 {
+		if info, err := t.source.DataRoots.Lstat(log.path); err != nil || info.Mode()&fs.ModeSymlink == 0 {
 			continue
 		}
-		target, err := s.source.DataRoots.Real(log.path)
+		target, err := t.source.DataRoots.Real(log.path)
 		folder := filepath.Dir(target)
 		if err != nil || folder == filepath.Dir(log.path) {
 			continue

@@ -108,7 +108,23 @@ func TestRotation_AscendingNumbers(t *testing.T) {
 	}
 }
 
+func TestRotation_AscendingNumbersWithCompression(t *testing.T) {
+	changeWhileStopped(t, "newer", "1 2 3", func(f *folderFixture) {
+		f.write("app.log", os.O_APPEND, "1\n")
+		f.rename("app.log", "app.log.8")
+		f.writeGzip("app.log.9.gz", "2\n")
+		f.touch(time.Second, "app.log.9.gz")
+		f.write("app.log", 0, "3\n")
+	})
+}
+
 func TestRotation_LeavesOutArchivesAndBackups(t *testing.T) {
+	changeWhileStopped(t, "touched after a rotation", "1 2", func(f *folderFixture) {
+		f.write("app.log", os.O_APPEND, "1\n")
+		f.rotate("rename")
+		f.touch(2*time.Hour, "app.log.8")
+		f.write("app.log", 0, "2\n")
+	})
 	changeWhileStopped(t, "touched", "", func(f *folderFixture) { f.touch(2*time.Hour, "app.log", "app.log.7") })
 	changeWhileStopped(t, "restored", "1", func(f *folderFixture) {
 		f.write("restored", 0, "start\n1\n")

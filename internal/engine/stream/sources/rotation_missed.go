@@ -8,7 +8,8 @@ import (
 )
 
 // This file finds the generations of a log that were written and rotated between two listings. The stream has never
-// seen their content, so only their names and times distinguish them from older archives.
+// seen their content, so it distinguishes them from older archives by their names and times, and by the hashes that it
+// has recorded (rotation_archives.go).
 
 // modTimeTolerance is how far apart two modification times may be without showing which file is newer. File systems
 // have coarse clocks, and a command such as touch changes several files in quick succession.
@@ -52,6 +53,10 @@ func (s *rotationSearch) fragmentInPlace(log *rotatedLog) *soughtFragment {
 func (log *rotatedLog) isOlderThan(c *candidateFile) bool {
 	generation, isCertain := logGeneration(c.path, log.path)
 	modifiedAt := c.listing.GetModifiedUnixNanos()
+	// A compression may give an old archive a new time. That is harmless if the archive would be recognized, which it
+	// isn't if an earlier version found the log. A date in the name settles the order anyway.
+	isDated := generation != "" && source.RotationSortKey(generation)[0] > 0
+	isTimeTrusted := !c.isCompressed() || log.foundAt > 0 && !isDated
 
 	// Compare the file with the rotated files in which known fragments were found.
 	hasPeer := false
@@ -70,16 +75,16 @@ func (log *rotatedLog) isOlderThan(c *candidateFile) bool {
 		}
 		hasPeer = true
 		isLaterByName = isLaterByName && slices.Compare(source.RotationSortKey(generation), source.RotationSortKey(peerGeneration)) > 0
-		// A delayed compression may give an old archive a new time.
-		isTimeComparable := peer.isCompressed() || !c.isCompressed()
+		isTimeComparable := isTimeTrusted || peer.isCompressed()
 		isLaterByTime = isLaterByTime && isTimeComparable && modifiedAt > peer.listing.GetModifiedUnixNanos()+int64(modTimeTolerance)
 	}
 
 	if !hasPeer {
-		return isCertain && log.foundAt > 0 && modifiedAt > max(log.modifiedAt, log.foundAt)
+		return isCertain && log.foundAt > 0 && modifiedAt > max(log.modifiedAt, log.foundAt) && !log.hadArchive(c)
 	}
-	// Names alone aren't enough, because logrotate gives the newest file the lowest number, and Log4j the highest.
-	return modifiedAt >= log.modifiedAt && (isLaterByTime || isLaterByName)
+	// Names alone aren't enough, because logrotate gives the newest file the lowest number, and Log4j the highest. A file
+	// whose name is later is read even if it begins like an archive, because a log may repeat itself.
+	return modifiedAt >= log.modifiedAt && (isLaterByName || isLaterByTime && !log.hadArchive(c))
 }
 
 // repeatsLog reports whether a file only repeats the start of the log's current file, or of one that was rotated.

@@ -78,10 +78,15 @@ func (t *tailer) trackNewFiles(
 		return nil, err
 	}
 
+	// Hash the archives first. If a rotation adds one meanwhile, trackNewFile notices that the log has changed.
+	archivesByLog := t.hashArchives(newFiles)
+	fragmentByLog := map[string]string{}
+	defer t.buffer.storeArchives(archivesByLog, fragmentByLog)
 	for _, added := range newFiles {
 		if err := t.trackNewFile(added); err != nil {
 			return nil, err
 		}
+		fragmentByLog[added.logPath()] = t.filesByKey[added.fileKey].fragmentID
 	}
 	return currentPath, nil
 }

@@ -56,7 +56,7 @@ func (l *leasedDriver) waitForDeadLetterDrop() (leaseOutcome, error) {
 }
 
 // reportSourceLosses reports the records that the source has missed or dropped.
-func (l *leasedDriver) reportSourceLosses() (err error) {
+func (l *leasedDriver) reportSourceLosses() error {
 	lost := l.inputBuffer.TakeLosses()
 	if lost.MissedRecords > 0 {
 		l.attempt.AddToCounter("missed", lost.MissedRecords)
@@ -64,11 +64,7 @@ func (l *leasedDriver) reportSourceLosses() (err error) {
 	for _, n := range lost.Notes {
 		l.lossReporter.recordSourceNote(n, time.Now())
 	}
-	for _, bad := range lost.OversizedRecords {
-		l.attempt.ReportRead(1, int64(len(bad.Record)))
-		err = errors.Join(err, l.attempt.SkipBadRecord(bad))
-	}
-	return errors.Join(err, l.applySkippedInput())
+	return l.applySkippedInput()
 }
 
 // applySkippedInput applies the effects of the skipped input that the stream's positions have passed. It must run before

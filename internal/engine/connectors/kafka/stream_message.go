@@ -41,7 +41,8 @@ func (c *partitionConsumer) appendMessageToChunk(ctx context.Context, chunk *sou
 
 	value := decoded.Text
 	if int64(len(value)) > c.recordFormat.MaxRecordBytes {
-		c.buffer.DeadLetter(c.recordFormat.NewOversizedRecord(chunk.DisplayName, m.Offset, value))
+		bad := c.recordFormat.NewOversizedRecord(chunk.DisplayName, m.Offset, value)
+		c.buffer.HoldSkipped(chunk.Fragment, sources.SkippedInput{To: m.Offset + 1, DeadLetter: bad})
 		return nil
 	}
 

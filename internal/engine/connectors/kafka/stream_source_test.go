@@ -80,7 +80,9 @@ func (k *topicFixture) readRows(f pb.Format, columns ...*workpb.Column) (rows st
 	dialect, err := format.InputDialect(in)
 	must.OK(k, err)
 	must.OK(k, k.source.Run(k.Context(), sources.TextFormat{Dialect: *dialect, MetadataColumns: format.ColumnNames(format.KafkaMetadataColumns())}, nil, k.buffer))
+	positions := sources.Positions{}
 	for _, p := range k.buffer.Take(1<<30, time.Now(), nil) {
+		positions[p.Fragment] = p.To
 		open := func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(p.Text)), nil }
 		in.Parts = append(in.Parts, processor.Part{Messages: p.MessageEnds, OpenText: open})
 	}
@@ -89,8 +91,8 @@ func (k *topicFixture) readRows(f pb.Format, columns ...*workpb.Column) (rows st
 		must.OK(k, err)
 		rows += string(format.FormatJSONLines(batch))
 	}
-	for _, r := range k.buffer.TakeLosses().OversizedRecords {
-		bad = append(bad, r.Offset)
+	for _, piece := range k.buffer.TakeSkipped(positions) {
+		bad = append(bad, piece.DeadLetter.Offset)
 	}
 	return strings.ReplaceAll(rows, "\n", ""), bad
 }

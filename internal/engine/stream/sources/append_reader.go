@@ -143,5 +143,5 @@ func (r *appendReader) skip(ctx context.Context, size int64, piece SkippedInput)
 	}
 	r.position += size
 	piece.To = r.position
-	return r.buffer.putSkipped(ctx, piece)
+	return r.buffer.putSkipped(ctx, r.newChunk(nil, piece.To, piece.To), piece)
 }

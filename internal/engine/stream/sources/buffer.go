@@ -21,7 +21,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
-	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -183,8 +182,8 @@ type Buffer struct {
 	processedPositions    Positions // the positions that the stream has processed
 	hasProcessedPositions bool      // SetProcessed was called
 
-	skipped      []SkippedInput // in the order of their positions
-	skippedBytes int64          // the memory that they take
+	skipped      map[string][]SkippedInput // by fragment, in the order of their positions
+	skippedBytes int64                     // the memory that they take
 
 	arrivalMeter arrivalMeter
 	onBlocked    func() // called regularly while Put waits; only the source's goroutine uses it
@@ -203,6 +202,7 @@ func NewBuffer() *Buffer {
 		fileNames:          map[string]string{},
 		knownFiles:         KnownFiles{Files: map[string]KnownFile{}},
 		processedPositions: Positions{},
+		skipped:            map[string][]SkippedInput{},
 	}
 }
 
@@ -373,8 +373,6 @@ func (b *Buffer) OldestWrittenAt() time.Time {
 type InputLosses struct {
 	// MissedRecords counts the records that were deleted before they were read.
 	MissedRecords int64
-	// OversizedRecords holds the beginning of each record that was too long.
-	OversizedRecords []*processor.BadRecord
 	// Notes are for the job's log.
 	Notes []*pb.Note
 }
@@ -396,14 +394,6 @@ func (b *Buffer) RecordMissed(records int64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.losses.MissedRecords += records
-}
-
-// DeadLetter reports a record that was dropped because it is too long.
-func (b *Buffer) DeadLetter(bad *processor.BadRecord) {
-	b.lock.Lock()
-	defer b.lock.Unlock()
-	b.losses.OversizedRecords = append(b.losses.OversizedRecords, bad)
-	notifyNonBlocking(b.inputAvailable)
 }
 
 // TakeLosses returns the losses since the last call.

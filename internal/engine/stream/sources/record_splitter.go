@@ -57,6 +57,7 @@ type recordSplitter struct {
 	modifiedAt              time.Time // the file's modification time; zero for a pipe
 	buffer                  *Buffer
 	oversizedRecord         *processor.BadRecord // the record that is being dropped because it is too long
+	droppedRecords          []SkippedInput       // the dead letters before position, until deliverRecords passes them on
 }
 
 // deliverRecords sends complete records to the buffer. The records must come from the most recent call to appendText or
@@ -64,6 +65,13 @@ type recordSplitter struct {
 func (s *recordSplitter) deliverRecords(ctx context.Context, records []byte, from int64) error {
 	if s.hasPendingMultilineRecord() {
 		s.buffer.MarkHasInput(s.fragmentID)
+	}
+	if dropped := s.droppedRecords; len(dropped) > 0 {
+		s.droppedRecords = nil
+		end := dropped[len(dropped)-1].To
+		if err := s.buffer.putSkipped(ctx, s.newChunk(nil, end, end), dropped...); err != nil {
+			return err
+		}
 	}
 
 	// A record that has arrived in one piece may be too long as well.
@@ -79,27 +87,27 @@ func (s *recordSplitter) deliverRecords(ctx context.Context, records []byte, fro
 		bad := s.format.NewOversizedRecord(s.displayName, from+int64(start), records[start:end])
 		records = records[end:]
 		from = min(from+int64(end), s.position)
-		if err := s.rejectRecord(ctx, bad, from); err != nil {
+		if err := s.buffer.putSkipped(ctx, s.newChunk(nil, from, from), SkippedInput{To: from, DeadLetter: bad}); err != nil {
 			return err
 		}
 	}
 	return s.putChunk(ctx, records, from, s.position)
 }
 
-// rejectRecord makes a dead letter of the record that ends at a position.
-func (s *recordSplitter) rejectRecord(ctx context.Context, bad *processor.BadRecord, to int64) error {
-	if s.fragmentID == stdinFragment {
-		return s.buffer.putSkipped(ctx, SkippedInput{To: to, DeadLetter: bad})
-	}
-	s.buffer.DeadLetter(bad)
-	return nil
+// dropRecord makes a dead letter of a record that takeBytes has removed.
+func (s *recordSplitter) dropRecord(bad *processor.BadRecord) {
+	s.droppedRecords = append(s.droppedRecords, SkippedInput{To: s.position, DeadLetter: bad})
 }
 
 func (s *recordSplitter) putChunk(ctx context.Context, records []byte, from, to int64) error {
 	if len(records) == 0 {
 		return nil
 	}
-	return s.buffer.Put(ctx, Chunk{
+	return s.buffer.Put(ctx, s.newChunk(records, from, to))
+}
+
+func (s *recordSplitter) newChunk(records []byte, from, to int64) Chunk {
+	return Chunk{
 		Fragment:    s.fragmentID,
 		DisplayName: s.displayName,
 		From:        from,
@@ -108,7 +116,7 @@ func (s *recordSplitter) putChunk(ctx context.Context, records []byte, from, to 
 		Text:        records,
 		ProducedAt:  time.Now(),
 		WrittenAt:   s.modifiedAt,
-	})
+	}
 }
 
 // appendText appends more text. It returns the records that are now complete, and their position.
@@ -161,10 +169,10 @@ func (s *recordSplitter) skipHeader(atEOF bool) bool {
 		return true
 	}
 	size, header := s.format.ScanHeader(s.pendingText, atEOF)
+	text, _ := s.takeBytes(max(size, 0))
 	if size > 0 && s.format.RejectsPreamble {
-		s.rejectPreamble(s.pendingText[:size-len(header)])
+		s.rejectPreamble(text[:size-len(header)])
 	}
-	s.takeBytes(max(size, 0))
 	s.firstRecordPosition = s.position
 	return size >= 0
 }
@@ -173,7 +181,7 @@ func (s *recordSplitter) rejectPreamble(text []byte) {
 	var offset int64
 	for line := range bytes.Lines(text) {
 		if len(bytes.TrimSpace(line)) > 0 {
-			s.buffer.DeadLetter(format.NewBadRecord(s.displayName, offset, line, reasonBeforeHeader))
+			s.dropRecord(format.NewBadRecord(s.displayName, offset, line, reasonBeforeHeader))
 		}
 		offset += int64(len(line))
 	}
@@ -186,10 +194,7 @@ func (s *recordSplitter) skipOversizedRecord() (ended bool) {
 	unquoted.Quote = 0
 	size := unquoted.FirstRecordEnd(s.pendingText, false)
 	ended = size >= 0
-	if ended {
-		s.buffer.DeadLetter(s.oversizedRecord)
-		s.oversizedRecord = nil
-	} else {
+	if !ended {
 		size = bytes.LastIndexByte(s.pendingText, s.format.Newline())
 		if size < 0 || int64(len(s.pendingText)-size) > s.format.MaxRecordBytes {
 			// Drop everything if there is no line break, or if the last line is itself too long. In all other cases
@@ -198,6 +203,10 @@ func (s *recordSplitter) skipOversizedRecord() (ended bool) {
 		}
 	}
 	s.takeBytes(size)
+	if ended {
+		s.dropRecord(s.oversizedRecord)
+		s.oversizedRecord = nil
+	}
 	return ended
 }
 
@@ -218,9 +227,9 @@ func (s *recordSplitter) markIdleIfFlushed() {
 // while.
 func (s *recordSplitter) takeRemainder() (records []byte, from int64) {
 	if s.oversizedRecord != nil {
-		s.buffer.DeadLetter(s.oversizedRecord)
-		s.oversizedRecord = nil
 		s.takeBytes(len(s.pendingText))
+		s.dropRecord(s.oversizedRecord)
+		s.oversizedRecord = nil
 	}
 
 	// If no line feed has arrived at all, the lines may end in carriage returns.

@@ -101,3 +101,29 @@ func TestRecordSplitter_MultilineRecordWaitsForTimeout(t *testing.T) {
 		})
 	}
 }
+
+// If the dead letter came any earlier, a restart from before the record would repeat it.
+func TestRecordSplitter_HoldsDeadLetterUntilPositionPassesRecord(t *testing.T) {
+	for _, size := range []int{1<<20 + 1, 3 << 20} {
+		synctest.Test(t, func(t *testing.T) {
+			f := followPattern(t, "big.txt")
+			f.write("big.txt", 0, "a\n"+strings.Repeat("x", size)+"\n")
+			wantLetters := func(want int) {
+				t.Helper()
+				if got := len(f.buffer.TakeSkipped(f.at)); got != want {
+					t.Errorf("%d bytes: got %d dead letters at %v, want %d", size, got, f.at, want)
+				}
+			}
+			time.Sleep(3 * listInterval)
+			wantLetters(0)
+			f.expectOnly("a")
+			wantLetters(1)
+
+			f.stop()
+			f.write("big.txt", os.O_APPEND, "b\n")
+			f = f.restart()
+			f.expectOnly("b")
+			wantLetters(0)
+		})
+	}
+}

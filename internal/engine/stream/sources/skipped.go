@@ -2,6 +2,7 @@ package sources
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"time"
 
@@ -9,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// SkippedInput is a piece of standard input that reaches no step, but has another effect. The effect must happen exactly
+// SkippedInput is a piece of input that reaches no step, but has another effect. The effect must happen exactly
 // once, so the driver applies it when its position passes the piece, just as it does for a record's results.
 type SkippedInput struct {
 	// To is the position after the piece.
@@ -21,28 +22,35 @@ type SkippedInput struct {
 	Producers map[string]ProducerState
 }
 
-// putSkipped adds a piece of standard input, as soon as there is room for it. It also adds an empty chunk, which moves the
-// stream's position past the piece even if no record follows.
-func (b *Buffer) putSkipped(ctx context.Context, piece SkippedInput) error {
-	for !b.tryPutSkipped(piece) {
+// putSkipped adds the pieces that end at an empty chunk, as soon as there is room for them. It then adds that chunk, which
+// moves the stream's position past the pieces even if no record follows.
+func (b *Buffer) putSkipped(ctx context.Context, end Chunk, pieces ...SkippedInput) error {
+	for !b.hasRoomForSkipped() {
 		select {
 		case <-time.After(BacklogPollInterval / 10):
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
 	}
-	return b.Put(ctx, Chunk{Fragment: stdinFragment, DisplayName: stdinFragment, From: piece.To, To: piece.To, ProducedAt: time.Now()})
+	for _, piece := range pieces {
+		b.HoldSkipped(end.Fragment, piece)
+	}
+	return b.Put(ctx, end)
 }
 
-func (b *Buffer) tryPutSkipped(piece SkippedInput) bool {
+// hasRoomForSkipped reports whether putSkipped may proceed. It must while a replay waits for another fragment.
+func (b *Buffer) hasRoomForSkipped() bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if b.skippedBytes > b.MaxBytes {
-		return false
-	}
-	b.skipped = append(b.skipped, piece)
+	return b.skippedBytes <= b.MaxBytes || b.isReaderStarved
+}
+
+// HoldSkipped keeps a piece of a fragment for TakeSkipped. The source must then put a chunk that reaches piece.To.
+func (b *Buffer) HoldSkipped(fragment string, piece SkippedInput) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.skipped[fragment] = append(b.skipped[fragment], piece)
 	b.skippedBytes += piece.memoryBytes()
-	return true
 }
 
 func (s *SkippedInput) memoryBytes() int64 {
@@ -57,12 +65,18 @@ func (s *SkippedInput) memoryBytes() int64 {
 func (b *Buffer) TakeSkipped(upTo Positions) (passed []SkippedInput) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	n := 0
-	for ; n < len(b.skipped) && b.skipped[n].To <= upTo.AppendedPosition(); n++ {
-		b.skippedBytes -= b.skipped[n].memoryBytes()
+	for _, fragment := range slices.Sorted(maps.Keys(b.skipped)) {
+		pieces := b.skipped[fragment]
+		n := 0
+		for ; n < len(pieces) && pieces[n].To <= upTo[fragment]; n++ {
+			b.skippedBytes -= pieces[n].memoryBytes()
+		}
+		passed = append(passed, pieces[:n]...)
+		clear(pieces[:n])
+		b.skipped[fragment] = pieces[n:]
+		if n == len(pieces) {
+			delete(b.skipped, fragment)
+		}
 	}
-	passed = slices.Clone(b.skipped[:n])
-	clear(b.skipped[:n])
-	b.skipped = b.skipped[n:]
 	return passed
 }

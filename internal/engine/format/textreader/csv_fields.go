@@ -146,6 +146,18 @@ func (d *Dialect) findClosingQuote(text []byte, open int) int {
 	return -1
 }
 
+// CountUnescapedQuotes counts the quotes that are not part of an escape sequence, in text that begins inside quotes.
+func (d *Dialect) CountUnescapedQuotes(text []byte) (count int) {
+	for at := 0; at < len(text); at++ {
+		if d.startsEscapeSequence(text, at) {
+			at++
+		} else if text[at] == d.Quote {
+			count++
+		}
+	}
+	return count
+}
+
 // hasDistinctEscapeChar reports whether the dialect has an escape other than the quote.
 func (d *Dialect) hasDistinctEscapeChar() bool { return d.Escape != 0 && d.Escape != d.Quote }
 

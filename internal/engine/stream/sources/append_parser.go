@@ -191,7 +191,7 @@ func (p *appendParser) continueQuotedField(text []byte, state ProducerState) (in
 		return 0, closed
 	}
 	if size := len(record) - len(quote); size <= len(text) {
-		if bytes.Count(record, quote)%2 != 0 {
+		if dialect.CountUnescapedQuotes(record[len(quote):])%2 == 0 {
 			return 0, closed
 		}
 		return size, closed

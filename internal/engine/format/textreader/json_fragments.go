@@ -35,6 +35,9 @@ func FindSpanningJSON(text []byte) (from, to int, open OpenJSON) {
 		if size, open := spanningValueLength(text[from:], line); size > 0 {
 			return from, from + size, open
 		}
+		if size, open := cutStringValueLength(text[from:], line); size > 0 {
+			return from, from + size, open
+		}
 		if !isOneObjectPerLine && from >= searchedUpTo {
 			size, isEnd := scanValueEnd(text[from:])
 			if isEnd {
@@ -77,6 +80,28 @@ func spanningValueLength(text, firstLine []byte) (size int, _ OpenJSON) {
 		return 0, ""
 	}
 	return size, ""
+}
+
+// maxCutStringTextBytes limits the text that cutStringValueLength copies for a line. In a longer text, it is left to
+// scanValueEnd to find the value's end.
+const maxCutStringTextBytes = 64 << 10
+
+// cutStringValueLength is like spanningValueLength, for a first line that begins inside a string or a key of an object,
+// such as `cd","parts":[`. A line of plain text doesn't qualify, because its first quote would have to end a string.
+func cutStringValueLength(text, firstLine []byte) (size int, _ OpenJSON) {
+	if firstLine[0] == '{' || bytes.IndexByte(firstLine, '"') < 0 || len(text)-len(firstLine) > maxCutStringTextBytes {
+		return 0, ""
+	}
+	for _, start := range []string{`{"":"`, `{"`} {
+		line := slices.Concat([]byte(start), firstLine)
+		if _, open := spanningValueLength(line, line); open != "" {
+			size, open := open.ContinueWith(text[len(firstLine):])
+			if size > 0 || open != "" {
+				return len(firstLine) + size, open
+			}
+		}
+	}
+	return 0, ""
 }
 
 func hasSeveralLines(text []byte) bool { return bytes.Contains(bytes.TrimSpace(text), newline) }

@@ -67,3 +67,22 @@ func FuzzFindSpanningJSON(f *testing.F) {
 		}
 	})
 }
+
+func TestFindSpanningJSON_RestOfCutStringOpensValue(t *testing.T) {
+	const nested = "{\"id\":99}\n"
+	for line, opensValue := range map[string]bool{
+		`cd","parts":[`: true, `c\"d", "part":`: true, `rts":[`: true,
+		`loading [`: false, `error:`: false, `error in "config":`: false, `fields "a", "b": [`: false, `cd"}`: false,
+	} {
+		_, _, open := FindSpanningJSON([]byte(line + "\n"))
+		if size, _ := open.ContinueWith([]byte(nested)); (open != "" && size > 0) != opensValue {
+			t.Errorf("%s leaves %q open", line, open)
+		}
+		if from, to, _ := FindSpanningJSON([]byte(line + "\n" + nested)); (from < to) != opensValue {
+			t.Errorf("%s: got %d to %d", line, from, to)
+		}
+		if from, to, _ := FindSpanningJSON([]byte(line + "\n" + nested + nested)); from < to {
+			t.Errorf("%s takes two records with it", line)
+		}
+	}
+}

@@ -52,10 +52,44 @@ func typeDependentOperands(e jsonObject) []jsonObject {
 			return []jsonObject{child}
 		}
 	}
-	if slices.Contains(typeDependentFunctions, stringField(e, "name")) {
+	// A lambda's body refers to the function's operands, which are the list and the columns that the lambda captures.
+	isDependent := slices.Contains(typeDependentFunctions, stringField(e, "name")) || mayBeModuloZero(e)
+	if isDependent || containsTypeDependence(e["function_data"]) {
 		return objectsField(e, "children")
 	}
 	return nil
+}
+
+// containsTypeDependence reports whether any expression in v depends on the type of an operand that may have grown.
+func containsTypeDependence(v any) bool {
+	switch v := v.(type) {
+	case []any:
+		return slices.ContainsFunc(v, containsTypeDependence)
+	case jsonObject:
+		if slices.ContainsFunc(typeDependentOperands(v), mayHaveGrown) {
+			return true
+		}
+		for key, part := range v {
+			if key != "function_data" && containsTypeDependence(part) { // typeDependentOperands has searched that field
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// mayBeModuloZero reports whether an expression is a remainder whose divisor may be zero. The result is then NULL for
+// integers, but NaN for a DOUBLE.
+func mayBeModuloZero(e jsonObject) bool {
+	operands := objectsField(e, "children")
+	if name := stringField(e, "name"); name != "%" && name != "mod" || len(operands) != 2 {
+		return false
+	}
+	divisor := operands[1]
+	if stringField(divisor, "expression_class") == "BOUND_CAST" {
+		divisor = objectField(divisor, "child")
+	}
+	return jsonInt(objectField(divisor, "value")["value"]) == 0 // also true of anything but a constant
 }
 
 // mayHaveGrown reports whether an expression's type can be the result of widening a number or adding a field.

@@ -183,6 +183,12 @@ func (l *leader) StepLedger(event ledger.Event) ledger.Decision {
 	return decision
 }
 
+// IsJobFollowed reports whether a client's stream waits for changes to a job.
+func (l *leader) IsJobFollowed(id model.JobID) bool {
+	j := l.jobs[id]
+	return j != nil && (len(j.subscribers) > 0 || len(j.watchers.streams) > 0)
+}
+
 // flushLogAndSessions ends a round of the event loop: it starts the log write and sends the workers' messages.
 func (l *leader) flushLogAndSessions() {
 	l.dispatcher.FlushDeferredOrders()

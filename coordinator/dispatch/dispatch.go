@@ -25,6 +25,9 @@ import (
 // Most deferred orders need a new entry even if there are no new facts, because only a write proves that this
 // coordinator still leads. An order that merely shows a client more of the state needs no such proof, since durable
 // facts can't be undone. It waits for the entries that are already pending, and runs at once if there are none.
+//
+// The log lets an entry linger for a few milliseconds unless somebody awaits it. Everything that waits for the log is a
+// deferred order, so isAwaited makes that decision for the whole coordinator.
 
 // Shell connects a Dispatcher to the outside world. The coordinator and the simulator implement it.
 type Shell interface {
@@ -32,6 +35,8 @@ type Shell interface {
 	StepLedger(ledger.Event) ledger.Decision
 	// ExecuteOrder carries out an order. It must not call HandleEvent.
 	ExecuteOrder(ledger.Order)
+	// IsJobFollowed reports whether NotifyJobChanged for the job would wake a client.
+	IsJobFollowed(model.JobID) bool
 }
 
 // Log is the leader's side of the log.
@@ -40,6 +45,8 @@ type Log interface {
 	Append(facts ...[]byte)
 	// Barrier returns the number of the log entry that will make all appended facts durable.
 	Barrier() consensus.EntryNumber
+	// Hurry reports that somebody awaits the entry that Barrier has returned last.
+	Hurry()
 }
 
 // Dispatcher holds the orders of one term that wait for the log. One goroutine owns it.
@@ -55,6 +62,7 @@ type Dispatcher struct {
 	durableFactCount   uint64         // how many of the ledger's facts the log has confirmed
 	unflushedOrders    []ledger.Order // orders and callbacks that are not yet assigned to a log entry
 	needsProof         bool           // an unflushed order needs a new entry as a proof of leadership
+	needsHurry         bool           // somebody awaits an unflushed order
 	pendingEntries     []pendingEntry // sorted by entry number
 	grantsAwaitingLog  map[model.Fence]*workpb.Lease
 	leaseCreditRefunds []ledger.CreditGranted // credit to return to workers whose unsent grants were revoked
@@ -118,6 +126,22 @@ func (d *Dispatcher) WhenFactsDurable(f func()) { d.deferOrder(f, false) }
 func (d *Dispatcher) deferOrder(order ledger.Order, needsProof bool) {
 	d.unflushedOrders = append(d.unflushedOrders, order)
 	d.needsProof = d.needsProof || needsProof
+	d.needsHurry = d.needsHurry || d.isAwaited(order)
+}
+
+// isAwaited reports whether delaying a deferred order could delay a client or a worker. Only the orders listed here are
+// known not to, so a new kind of order never lingers by accident.
+func (d *Dispatcher) isAwaited(order ledger.Order) bool {
+	switch o := order.(type) {
+	case ledger.NotifyJobChanged:
+		// A client that begins to follow the job later makes a call, which hurries the entry.
+		return d.shell.IsJobFollowed(o.Job)
+	case ledger.AnnounceJobForgotten:
+		return d.shell.IsJobFollowed(o.Job)
+	case ledger.DropStageOutputs, ledger.DropObjects, ledger.DropLocalOutputs, ledger.DropShuffleCopy:
+		return false
+	}
+	return true
 }
 
 // FlushDeferredOrders makes the new deferred orders wait for the log entry that they need, or executes them if they
@@ -129,11 +153,16 @@ func (d *Dispatcher) FlushDeferredOrders() {
 			d.pendingEntries = append(d.pendingEntries, pendingEntry{entryNumber: d.log.Barrier(), factCount: d.ledger.State().FactCount})
 		}
 		orders := d.unflushedOrders
+		needsHurry := d.needsHurry
 		d.unflushedOrders = nil
 		d.needsProof = false
+		d.needsHurry = false
 
 		if n := len(d.pendingEntries); n > 0 {
 			d.pendingEntries[n-1].deferredOrders = append(d.pendingEntries[n-1].deferredOrders, orders...)
+			if needsHurry {
+				d.log.Hurry()
+			}
 			return
 		}
 		for _, order := range orders {

@@ -17,8 +17,10 @@ import (
 // fakeShell is a fake Shell and Log. If the test passes an order as the event, the fake returns a decision that
 // contains only that order.
 type fakeShell struct {
-	lastEntry consensus.EntryNumber
-	trace     []string
+	lastEntry    consensus.EntryNumber
+	hurriedEntry consensus.EntryNumber
+	followedJob  model.JobID
+	trace        []string
 }
 
 func (s *fakeShell) StepLedger(e ledger.Event) ledger.Decision {
@@ -32,6 +34,10 @@ func (s *fakeShell) StepLedger(e ledger.Event) ledger.Decision {
 func (s *fakeShell) ExecuteOrder(o ledger.Order) {
 	s.trace = append(s.trace, strings.TrimPrefix(fmt.Sprintf("%T", o), "ledger."))
 }
+
+func (s *fakeShell) IsJobFollowed(id model.JobID) bool { return id == s.followedJob }
+
+func (s *fakeShell) Hurry() { s.hurriedEntry = s.lastEntry }
 
 func (s *fakeShell) Append(...[]byte) {}
 

@@ -28,6 +28,8 @@ func (s *slowLeader) ExecuteOrder(o ledger.Order) {
 	}
 }
 
+func (s *slowLeader) IsJobFollowed(id model.JobID) bool { return s.fakeLog.IsJobFollowed(id) }
+
 func (s *slowLeader) writeLog() {
 	s.FlushDeferredOrders()
 	s.HandleEntryDurable(s.fakeLog.lastEntry)

@@ -114,6 +114,7 @@ func BenchmarkBarrier(b *testing.B) {
 		l, fact := newBenchLeader(b, s), make([]byte, 100)
 		for b.Loop() {
 			l.Append(fact)
+			l.Hurry()
 			l.awaitDurable(l.Barrier())
 		}
 	})

@@ -13,6 +13,7 @@
 //		case call := <-inbox:
 //			call(ledger) // changes it at once, and appends what changed: l.Append(facts...)
 //			waiting.push(l.Barrier(), response)
+//			l.Hurry()
 //		case <-l.Ready():
 //		}
 //		for _, n := range l.Advance() {
@@ -35,7 +36,9 @@
 //	}
 //
 // Facts are applied when they are appended, and confirmed when they are durable.
-// While one entry is being written, the next one collects facts.
+// While one entry is being written, the next one collects facts. It keeps collecting
+// for a few milliseconds if nobody awaits it, or if the leader is busy (see pacing.go
+// in package consensus).
 //
 // This package is not part of the public API, and makes no compatibility promise.
 //
@@ -70,6 +73,8 @@
 //     in package coordinator; "a missing entry counts as created".
 //   - A deferred order proves that its coordinator still led after deferring it, so a response that waits for the log
 //     is never stale. TestSeeds; "a deferred order uses the entry that is already being written".
+//   - An entry that somebody awaits never lingers, and no timer delays an entry for more than a few milliseconds.
+//     TestSeeds, TestLinger_DelaysOnlyEntriesThatNobodyAwaits; "an awaited entry lingers", "no timer ends a delay".
 //   - Deleting entries never lets a paused coordinator lead from an old state.
 //     TestStaleTermEntry_DivergedReplicaRestoresBeforeLeading; "the entries that begin terms are deleted, too", "a
 //     diverged replica leads".

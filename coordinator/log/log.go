@@ -101,9 +101,8 @@ func (l *Log) signalReady() {
 	}
 }
 
-// Advance drives the log. It starts writing the appended facts, unless a write is already running. It returns the
-// notifications that have occurred since the last call, in order. The result is valid until the next
-// call.
+// Advance drives the log. It starts writing the appended facts if they are due and no write is running. It returns the
+// notifications that have occurred since the last call, in order. The result is valid until the next call.
 func (l *Log) Advance() []consensus.Notification {
 	l.notifications = l.notifications[:0]
 	for {
@@ -181,11 +180,18 @@ func (l *Log) Append(facts ...[]byte) {
 }
 
 // Barrier returns the number of an entry to wait for. EntryDurable for that entry proves two things:
-// all facts appended before the call are durable, and this coordinator was still the leader after the call.
+// all facts appended before the call are durable, and this coordinator was still the leader after the call. The
+// entry may wait for more facts for up to consensus.MaxLinger, unless the caller also calls Hurry.
 func (l *Log) Barrier() consensus.EntryNumber {
 	number := l.machine.Barrier()
 	l.signalReady()
 	return number
+}
+
+// Hurry reports that somebody awaits the facts and barriers so far, so that their entry doesn't linger.
+func (l *Log) Hurry() {
+	l.machine.Hurry()
+	l.signalReady()
 }
 
 // Position returns the log's name, and the last entry that was read or written.

@@ -90,6 +90,7 @@ func (n *node) appendFacts(facts ...string) {
 func (n *node) commit(facts ...string) {
 	n.appendFacts(facts...)
 	mark := n.Barrier()
+	n.Hurry()
 	n.advanceUntilTrue(func() bool { return n.lastDurableEntry >= mark })
 }
 

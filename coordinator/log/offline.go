@@ -42,6 +42,7 @@ func AppendOffline(ctx context.Context, s store.Store, buildFacts func() ([][]by
 	}
 	l.Append(facts...)
 	barrier := l.Barrier()
+	l.Hurry()
 	return l.advanceUntil(ctx, func(n consensus.Notification) bool {
 		durable, ok := n.(consensus.EntryDurable)
 		return ok && durable.Number >= barrier

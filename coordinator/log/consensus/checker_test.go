@@ -24,7 +24,7 @@ type checker struct {
 
 // coverageCounts tallies interesting events. Each kind of event must occur with at least one seed, or else the
 // simulation proves little.
-type coverageCounts struct{ leaders, deposed, staleEntries, deleted, restored, damaged int }
+type coverageCounts struct{ leaders, deposed, staleEntries, deleted, restored, damaged, lingered, paced int }
 
 func (c *checker) fail(format string, args ...any) {
 	if c.violation == "" {

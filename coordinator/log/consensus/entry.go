@@ -138,6 +138,7 @@ type draftEntry struct {
 	number          EntryNumber
 	data            []byte
 	checksum        Checksum
+	factCount       int
 	isSnapshotPoint bool          // a snapshot follows this entry, so it accepts no more facts
 	encodeState     func() []byte // if set, encodes the snapshot to save after this entry
 }
@@ -153,6 +154,7 @@ func newDraftEntry(n EntryNumber, writer string) *draftEntry {
 func (d *draftEntry) appendFact(fact []byte) {
 	d.data = binary.AppendUvarint(d.data, uint64(len(fact)))
 	d.data = append(d.data, fact...)
+	d.factCount++
 }
 
 // maxEncodedBytes returns the maximum number of bytes that a fact takes in a draft.

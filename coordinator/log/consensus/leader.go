@@ -27,6 +27,7 @@ type writerState struct {
 	isWriteResultUnknown bool          // the write's result is unknown, so the entry must be read back
 	queuedDrafts         []*draftEntry // the entries that wait to be written; the last one collects new facts
 	lastDraftNumber      EntryNumber   // the entry number of the last draft
+	pacing               pacingState
 
 	heartbeatsEnabled bool
 	owesGap           bool // see LeaveGap
@@ -71,7 +72,8 @@ func (m *Machine) Append(facts ...[]byte) {
 }
 
 // Barrier returns the number of an entry to wait for. EntryDurable for that entry proves two things:
-// all facts appended before the call are in the log, and this machine was still the leader after the call.
+// all facts appended before the call are in the log, and this machine was still the leader after the call. The entry
+// lingers unless the caller also calls Hurry.
 func (m *Machine) Barrier() EntryNumber {
 	if m.phase != phaseLeading {
 		return math.MaxUint64 // an entry that never becomes durable
@@ -137,17 +139,18 @@ func (m *Machine) buildEntryHeader(d *draftEntry, kind EntryKind, term Term) *En
 func (m *Machine) requestEntryWrite() {
 	w := &m.writer
 	if at, ok := m.nextHeartbeatAt(); ok && m.now >= at {
-		m.ensureDraft(0)
+		m.requestPromptEntry()
 	}
-	if w.inFlightDraft == nil && len(w.queuedDrafts) > 0 {
+	if at, ok := m.nextWriteAt(); ok && m.now >= at {
 		w.inFlightDraft = w.queuedDrafts[0]
+		m.startPause(w.inFlightDraft)
 		w.writeStartedAt = m.now
 		w.queuedDrafts = slices.Delete(w.queuedDrafts, 0, 1)
 		m.sealDraft(w.inFlightDraft)
 	}
 
 	switch {
-	case w.inFlightDraft == nil: // nothing to write
+	case w.inFlightDraft == nil: // nothing to write yet
 	case w.isWriteResultUnknown:
 		m.requestStoreOperation(FetchEntries{From: w.inFlightDraft.number, Count: 1})
 	default:

@@ -102,6 +102,7 @@ func (m *Machine) Step(now Time, result StoreResult) ([]Order, []Notification) {
 	m.orders = m.orders[:0]
 	m.notifications = m.notifications[:0]
 
+	m.startLingerTimer()
 	m.handleStoreResult(result)
 	m.reportStoreStallIfOverdue()
 	m.requestNextStoreOperation()
@@ -212,7 +213,7 @@ func (m *Machine) CheckForNewEntries() {
 	m.backoffDelay = 0
 	m.nextStoreOperationAt = 0
 	if m.phase == phaseLeading {
-		m.ensureDraft(0)
+		m.requestPromptEntry()
 	}
 }
 
@@ -233,6 +234,9 @@ func (m *Machine) NextStepAt() (Time, bool) {
 		due = min(due, at)
 	}
 	if at, ok := m.nextHeartbeatAt(); ok {
+		due = min(due, at)
+	}
+	if at, ok := m.nextWriteAt(); ok && at > m.now {
 		due = min(due, at)
 	}
 	return due, due != never

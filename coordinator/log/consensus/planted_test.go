@@ -36,6 +36,16 @@ var plantedBugs = []struct{ name, file, old, new string }{
 		"case newest == SnapshotRef{} ||", "case newest == SnapshotRef{} || bug == 9 ||"},
 	{"nothing: the sweep keeps only the entries after the newest snapshot", "compaction.go",
 		"CompactLog{ThroughEntry: c.lastSnapshot.Number,", "CompactLog{ThroughEntry: [...]EntryNumber{c.lastSnapshot.Number, result.Snapshot.Number}[1-unless(10)],"},
+	{"an awaited entry lingers", "pacing.go",
+		"case d.number <= w.pacing.lastAwaitedEntry:", "case d.number <= w.pacing.lastAwaitedEntry && bug != 11:"},
+	{"no timer ends a delay", "machine.go",
+		"m.nextWriteAt(); ok &&", "m.nextWriteAt(); bug != 12 && ok &&"},
+	{"each step prolongs the lingering", "pacing.go",
+		"if w.pacing.lastSeenDraft < w.lastDraftNumber {", "if w.pacing.lastSeenDraft < w.lastDraftNumber || bug == 13 {"},
+	{"a busy leader doesn't pause", "pacing.go",
+		"time.Duration(d.factCount)", "time.Duration(d.factCount*unless(14))"},
+	{"no entry lingers", "pacing.go",
+		"m.now + MaxLinger", "m.now + MaxLinger*Time(unless(15))"},
 }
 
 const plantedSource = `package consensus

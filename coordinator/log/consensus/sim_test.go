@@ -39,7 +39,7 @@ func TestSeeds(t *testing.T) {
 		return
 	}
 	t.Logf("%+v", all)
-	if min(all.leaders, all.deposed, all.staleEntries, all.deleted, all.restored, all.damaged) == 0 {
+	if min(all.leaders, all.deposed, all.staleEntries, all.deleted, all.restored, all.damaged, all.lingered, all.paced) == 0 {
 		t.Errorf("an event never occurred: %+v", all)
 	}
 }
@@ -51,6 +51,8 @@ func (c *coverageCounts) add(o coverageCounts) {
 	c.deleted += o.deleted
 	c.restored += o.restored
 	c.damaged += o.damaged
+	c.lingered += o.lingered
+	c.paced += o.paced
 }
 
 func TestSimulation_SameSeedGivesSameTrace(t *testing.T) {

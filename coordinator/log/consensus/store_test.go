@@ -42,7 +42,7 @@ func (w *world) execute(p *simProcess, o Order) {
 
 // afterStoreLatency runs a function after the store's random latency.
 func (w *world) afterStoreLatency(do func()) {
-	d := 60 * time.Millisecond
+	d := w.storeLatency
 	if w.rollFault(30) {
 		d = 30 * time.Second
 	}

@@ -14,20 +14,22 @@ import (
 // answers and executes requests late. The coordinators pause, resume and crash at any point.
 type world struct {
 	*rand.Rand
-	now            Time
-	queue          eventQueue
-	eventSequence  int  // breaks ties between events at the same time
-	faultsDisabled bool // no faults are injected
-	damagesObjects bool // the faults include damage to stored objects
-	pauseEvery     int  // a pause follows a step with probability 1/pauseEvery
-	writeEvery     int  // on each tick, a leader writes with probability 1/writeEvery
-	leadEvery      int  // on each tick, a follower tries to lead with probability 1/leadEvery
-	snapshotBytes  int
-	store          map[string][]byte
-	procs          []*simProcess
-	checker        checker
-	traceHash      uint64 // a hash of the trace
-	trace          func(string)
+	now             Time
+	queue           eventQueue
+	eventSequence   int  // breaks ties between events at the same time
+	faultsDisabled  bool // no faults are injected
+	damagesObjects  bool // the faults include damage to stored objects
+	pauseEvery      int  // a pause follows a step with probability 1/pauseEvery
+	writeEvery      int  // on each tick, a leader writes with probability 1/writeEvery
+	leadEvery       int  // on each tick, a follower tries to lead with probability 1/leadEvery
+	snapshotBytes   int
+	storeLatency    time.Duration // the longest delay of the store, unless it lags
+	maxFactsPerTick int
+	store           map[string][]byte
+	procs           []*simProcess
+	checker         checker
+	traceHash       uint64 // a hash of the trace
+	trace           func(string)
 }
 
 type event struct {
@@ -60,6 +62,9 @@ func newWorld(seed uint64, trace func(string)) *world {
 	if seed%5 == 3 { // many pauses, few facts, frequent snapshots
 		w.pauseEvery, w.writeEvery, w.leadEvery, w.snapshotBytes = 10, 10, 5, 0
 	}
+	if seed%5 == 2 { // the store is so fast, and the leader so busy, that the leader must pause between entries
+		w.storeLatency, w.maxFactsPerTick = time.Millisecond, 60
+	}
 	for range 2 + w.IntN(3) {
 		w.after(w.randomDuration(time.Second), w.addProcess().tick)
 	}
@@ -72,6 +77,7 @@ func newWorld(seed uint64, trace func(string)) *world {
 // emptyWorld returns a world without faults or coordinators.
 func emptyWorld(seed uint64, trace func(string)) *world {
 	w := &world{Rand: rand.New(rand.NewPCG(seed, 1)), store: map[string][]byte{}, trace: trace, faultsDisabled: true}
+	w.storeLatency, w.maxFactsPerTick = 60*time.Millisecond, 3
 	w.checker = checker{w: w, factCountByEntry: []int{0}, leaderByTerm: map[Term]int{}}
 	return w
 }
@@ -103,6 +109,7 @@ func (w *world) checkConvergence() {
 	}
 	first.appendFacts(3)
 	first.deferOrder()
+	first.step(nil)
 	if !w.runUntil(w.now+5*time.Minute, func() bool { return len(first.deferredOrders) == 0 && w.replicasAgree() }) {
 		w.checker.fail("coordinators don't agree after the faults have stopped")
 	}
@@ -162,6 +169,7 @@ type simProcess struct {
 	facts          []uint64
 	isLeader       bool
 	deferredOrders []deferredOrder
+	pace           paceModel
 }
 
 // deferredOrder is a deferred order that waits for its entry to become durable.
@@ -174,6 +182,7 @@ type deferredOrder struct {
 func (p *simProcess) restart() {
 	p.incarnation++
 	p.startedAt, p.facts, p.isLeader, p.deferredOrders, p.missed, p.paused = p.w.now, nil, false, nil, nil, false
+	p.pace = paceModel{}
 	c := Config{WriterAddress: fmt.Sprint("p", p.id), Nonce: ProcessNonce{byte(p.id), byte(p.incarnation), byte(p.incarnation >> 8)}, MinBytesBetweenSnapshots: p.w.snapshotBytes}
 	c.NewLogName = LogName(c.Nonce)
 	p.machine = New(c)
@@ -193,12 +202,13 @@ func (p *simProcess) tick() {
 		p.pause()
 	case p.isLeader && w.IntN(w.writeEvery) > 0:
 	case p.isLeader:
-		p.appendFacts(w.IntN(4))
+		p.appendFacts(w.IntN(w.maxFactsPerTick + 1))
 		if w.IntN(2) == 0 {
 			p.deferOrder()
 		}
 		if p.machine.WantsSnapshot() {
 			p.machine.RequestSnapshot(stateEncoder(p.facts))
+			p.pace.openDraft().isSnapshotPoint = true
 		}
 	case w.rollFault(w.leadEvery), w.faultsDisabled && p.id == 0:
 		p.machine.RequestLeadership(0)
@@ -254,6 +264,7 @@ func (p *simProcess) step(a StoreResult) {
 	for _, o := range slices.Clone(orders) {
 		p.w.execute(p, o)
 	}
+	p.w.checker.checkPace(p, orders)
 	if len(orders) > 0 && p.w.rollFault(p.w.pauseEvery) {
 		p.pause()
 	}
@@ -267,12 +278,18 @@ func (p *simProcess) appendFacts(n int) {
 	for range n {
 		p.w.checker.lastFact++
 		p.facts = append(p.facts, p.w.checker.lastFact)
+		p.pace.openDraft()
 		p.machine.Append(binary.BigEndian.AppendUint64(nil, p.w.checker.lastFact))
 	}
 }
 
 func (p *simProcess) deferOrder() {
 	p.deferredOrders = append(p.deferredOrders, deferredOrder{p.machine.Barrier(), len(p.facts), p.w.checker.highestConfirmedEntry})
+	p.pace.openDraft()
+	if p.w.IntN(2) == 0 {
+		p.machine.Hurry()
+		p.pace.openDraft().isAwaited = true
+	}
 }
 
 func (p *simProcess) handle(n Notification) {
@@ -287,7 +304,7 @@ func (p *simProcess) handle(n Notification) {
 		}
 		p.w.checker.checkReplica(p)
 	case BecameLeader:
-		p.isLeader = true
+		p.isLeader, p.pace = true, paceModel{}
 		p.w.checker.checkNewLeader(p, n.Term)
 	case Deposed:
 		if p.isLeader {
@@ -295,6 +312,7 @@ func (p *simProcess) handle(n Notification) {
 		}
 		p.isLeader, p.deferredOrders = false, nil
 	case EntryDurable:
+		p.pace.isWriting = false
 		p.w.checker.checkDurable(p, n.Number)
 	case LogDamaged, DamagedSnapshotSkipped:
 		if !p.w.damagesObjects {

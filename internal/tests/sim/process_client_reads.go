@@ -66,7 +66,7 @@ func (c *client) awaitStep(r *resultRead, reply func()) {
 	}
 
 	r.awaitsStepSince = c.w.now
-	wait(func() {
+	wait(r.leader.pace.trackReply(func() {
 		if r.wasLeaderDeposed {
 			c.w.checker.reportViolation("%s answers a new call, although it was deposed", r.leader.name)
 		}
@@ -78,7 +78,7 @@ func (c *client) awaitStep(r *resultRead, reply func()) {
 				reply()
 			}
 		})
-	})
+	}))
 	r.leader.flushToLog()
 }
 

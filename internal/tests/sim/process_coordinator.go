@@ -93,6 +93,9 @@ func (c *coordinator) stepLog(result consensus.StoreResult) {
 			c.handleLogNotification(n)
 		}
 		for _, o := range orders {
+			if _, isWrite := o.(consensus.CreateEntry); isWrite && c.leader != nil {
+				c.leader.pace.recordWriteStart(c.w.now)
+			}
 			c.w.store.executeLogOrder(o, func(result consensus.StoreResult) { c.runInGeneration(generation, func() { c.stepLog(result) }) })
 		}
 		if c.log.WantsSnapshot() {
@@ -101,6 +104,9 @@ func (c *coordinator) stepLog(result consensus.StoreResult) {
 		}
 	}
 	c.isSteppingLog = false
+	if c.leader != nil {
+		c.w.checker.checkLogPace(c.leader)
+	}
 
 	// Set the log's timer, which supersedes all earlier ones.
 	if due, is := c.log.NextStepAt(); is {
@@ -132,6 +138,7 @@ func (c *coordinator) handleLogNotification(n consensus.Notification) {
 	case consensus.BecameLeader:
 		c.becomeLeader(model.Term(n.Term))
 	case consensus.EntryDurable:
+		c.leader.pace.isWriting = false
 		c.leader.dispatcher.HandleEntryDurable(n.Number)
 		c.leader.flushToLog()
 	case consensus.Deposed:

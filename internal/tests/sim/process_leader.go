@@ -40,6 +40,8 @@ type leader struct {
 	// permitsUsedUpAt holds, for each step, the time at which its granted permits would be used up at the step's rate.
 	permitsUsedUpAt map[rateLimitedStep]model.Time
 
+	pace paceModel
+
 	nextWorkerCheckAt simTime // see worldParams.workerCheckInterval
 }
 
@@ -87,6 +89,7 @@ func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 	}
 
 	l.recordLeaseRenewals(d.Orders)
+	l.pace.recordDecision(&d, l.w.now)
 	l.inheritance.applyEvent(e)
 	l.slotOwningLeases.applyEvent(e)
 
@@ -129,6 +132,9 @@ func (l *leader) recordLeaseRenewals(orders []ledger.Order) {
 	}
 }
 
+// IsJobFollowed reports false, because the simulated clients poll, and no change to a job wakes them.
+func (l *leader) IsJobFollowed(model.JobID) bool { return false }
+
 // flushToLog starts the log write for new facts and deferred orders.
 func (l *leader) flushToLog() {
 	l.dispatcher.FlushDeferredOrders()
@@ -153,6 +159,7 @@ func (l *leader) scheduleWake(at model.Time) {
 func (l *leader) ExecuteOrder(o ledger.Order) {
 	l.w.trace("%s > %s", l.name, traceFormatter{o})
 	l.w.eventCounts[reflect.TypeOf(o).Name()]++
+	l.pace.recordExecutedOrder(o)
 	switch o := o.(type) {
 	case ledger.Grant:
 		l.sendGrant(o)
@@ -302,6 +309,6 @@ func (c *coordinator) handleClientRequest(e ledger.Event, reply func(ledger.Resp
 
 // whenDurable calls a function once all facts so far are durable.
 func (c *coordinator) whenDurable(do func()) {
-	c.leader.dispatcher.WhenDurable(do)
+	c.leader.dispatcher.WhenDurable(c.leader.pace.trackReply(do))
 	c.leader.flushToLog()
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -32,6 +33,7 @@ var standaloneBenchmarks = []standaloneBenchmark{
 	{"scale", "the CPU time that a coordinator with a log spends on each lease, for 100 and 1,000 simulated workers with real gRPC connections and heartbeats; -size scales their number (wanted: 2,000 leases a second on one core)", (*bench).measureCoordinatorScale},
 	{"idle", "from the submission of a job until its batch runs, on an idle cluster (wanted: 0.6 ms with a log)", (*bench).measureIdleStartDelay},
 	{"small", "jobs of one batch, from their submission to their results (wanted: 200 a second over 20 connections, and p50 under 50 ms over one)", (*bench).measureSmallJobs},
+	{"peers", "small durable jobs from 64 clients, against River on PostgreSQL and asynq on Redis (wanted: 1.5 times River's rate), and a lone client's latency; see -older", (*bench).compareSmallJobsWithPeers},
 	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).measureBatchOverhead},
 	{"calls", "Python functions that wait, against the ideal time (wanted: 1.3 in 20 processes; 1.25 and 80 MB for async calls)", (*bench).measurePythonCalls},
 	{"adjacent", "adjacent slow records among fast ones, against the ideal time (wanted: 1.2)", (*bench).measureAdjacentSlowRecords},
@@ -65,6 +67,7 @@ type cluster struct {
 	binaryPath          string // the Millrace binary; by default the one built from scripts/bench/functions
 	tempDir             string
 	extraEnv            []string
+	logOutput           *os.File // receives the standard error of the processes; nil means that of this process
 	serverAddress       string
 	gossipAddress       string
 	leader              *exec.Cmd             // the first coordinator; nil if it runs in this process
@@ -140,7 +143,7 @@ func (c *cluster) addWorker(name string, flags ...string) error {
 func (c *cluster) startProcess(args ...string) (*exec.Cmd, map[string]string, error) {
 	cmd := exec.Command(c.binaryPath, args...)
 	cmd.Env = append(os.Environ(), c.extraEnv...)
-	cmd.Stderr = os.Stderr
+	cmd.Stderr = cmp.Or(c.logOutput, os.Stderr)
 	out, err := cmd.StdoutPipe()
 	if err == nil {
 		err = cmd.Start()

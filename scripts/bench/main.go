@@ -51,7 +51,7 @@ func main() {
 	flag.Float64Var(&b.sizeFactor, "size", 1, "scale the inputs of comparisons by this `factor`")
 	flag.StringVar(&b.workDir, "folder", filepath.Join(os.TempDir(), "millrace-bench"), "the `folder` that keeps inputs between runs")
 	flag.DurationVar(&b.attackDuration, "crowded", 10*time.Second, "how long crowd lasts")
-	flag.StringVar(&b.olderBinary, "older", "", "an earlier millrace `binary`, with which driver compares CPU time")
+	flag.StringVar(&b.olderBinary, "older", "", "an earlier millrace `binary`, with which driver and peers compare this one")
 	flag.StringVar(&b.sparkPython, "spark", "python3", "the `python` that has pyspark, for tpch1 and tpch10; empty to leave Spark out")
 	for name, pkg := range packagesByBinary {
 		flag.Func(name, "use this `binary` instead of building "+pkg, func(path string) (err error) {
@@ -166,9 +166,11 @@ func (b *bench) runBenchmarks(names []string) error {
 
 // buildBinaries compiles the programs that the named benchmarks measure.
 func (b *bench) buildBinaries(benchmarks []string) error {
-	needsAll := len(benchmarks) == 0 || slices.ContainsFunc(benchmarks, func(name string) bool { return name != "scale" && name != "scaling" })
+	onlyBinaryByBenchmark := map[string]string{"scale": "millrace", "scaling": "millrace", "peers": "functions"}
 	for name, pkg := range packagesByBinary {
-		needed := needsAll || name == "millrace"
+		needed := len(benchmarks) == 0 || slices.ContainsFunc(benchmarks, func(benchmark string) bool {
+			return cmp.Or(onlyBinaryByBenchmark[benchmark], name) == name
+		})
 		if !needed || b.prebuiltBinaries[name] != "" {
 			continue
 		}

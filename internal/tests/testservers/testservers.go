@@ -1,4 +1,4 @@
-// Package testservers starts real Kafka, PostgreSQL, PgBouncer and Iceberg servers on loopback, for tests and
+// Package testservers starts real Kafka, PostgreSQL, PgBouncer, Redis and Iceberg servers on loopback, for tests and
 // benchmarks. They can be killed and restarted.
 package testservers
 

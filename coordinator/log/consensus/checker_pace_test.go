@@ -10,6 +10,7 @@ import (
 type paceModel struct {
 	drafts           []draftModel // oldest first
 	isWriting        bool
+	lastWrittenEntry EntryNumber
 	lastWriteAt      Time
 	factsInLastWrite int
 }
@@ -65,5 +66,5 @@ func (c *checker) checkPace(p *simProcess, orders []Order) {
 	case now == dueAt:
 		c.coverage.lingered++
 	}
-	*m = paceModel{drafts: m.drafts[1:], isWriting: true, lastWriteAt: now, factsInLastWrite: len(e.Facts)}
+	*m = paceModel{drafts: m.drafts[1:], isWriting: true, lastWrittenEntry: e.Number, lastWriteAt: now, factsInLastWrite: len(e.Facts)}
 }

@@ -36,7 +36,7 @@ func TestStaleTermEntry_DivergedReplicaRestoresBeforeLeading(t *testing.T) {
 	})
 	b.paused, c.paused = true, true
 	a.appendFacts(1)
-	a.machine.RequestSnapshot(stateEncoder(a.facts))
+	a.requestSnapshot()
 	a.step(nil)
 	await("a snapshot", func() bool { return len(w.listObjects(SnapshotPrefix)) == 1 })
 	a.paused = true

@@ -207,8 +207,7 @@ func (p *simProcess) tick() {
 			p.deferOrder()
 		}
 		if p.machine.WantsSnapshot() {
-			p.machine.RequestSnapshot(stateEncoder(p.facts))
-			p.pace.openDraft().isSnapshotPoint = true
+			p.requestSnapshot()
 		}
 	case w.rollFault(w.leadEvery), w.faultsDisabled && p.id == 0:
 		p.machine.RequestLeadership(0)
@@ -283,8 +282,17 @@ func (p *simProcess) appendFacts(n int) {
 	}
 }
 
+func (p *simProcess) requestSnapshot() {
+	p.machine.RequestSnapshot(stateEncoder(p.facts))
+	p.pace.openDraft().isSnapshotPoint = true
+}
+
 func (p *simProcess) deferOrder() {
-	p.deferredOrders = append(p.deferredOrders, deferredOrder{p.machine.Barrier(), len(p.facts), p.w.checker.highestConfirmedEntry})
+	mark := p.machine.Barrier()
+	p.deferredOrders = append(p.deferredOrders, deferredOrder{mark, len(p.facts), p.w.checker.highestConfirmedEntry})
+	if mark <= p.pace.lastWrittenEntry {
+		return // no new entry will follow, and checkDeferredOrder judges whether one was needed
+	}
 	p.pace.openDraft()
 	if p.w.IntN(2) == 0 {
 		p.machine.Hurry()

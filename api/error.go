@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/protoadapt"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -35,7 +37,8 @@ const (
 	// its job was restarted. Discard the old work. From [Producer.Append], it means that another process has
 	// appended under the same name.
 	Stale
-	// Full means that a limit has been reached temporarily. Retry after a pause.
+	// Full means that a limit has been reached. If Error.RetryAfter is set, the limit clears up by itself, and the client
+	// has already repeated the call for as long as it was allowed to. Otherwise, the message says how to make room.
 	Full
 	// NotLeader means that the coordinator is a standby. Send the request to the address in Error.Leader.
 	NotLeader
@@ -82,7 +85,7 @@ func (c Code) String() string {
 }
 
 // Error is the only error type that crosses process boundaries. Code, Message, Leader,
-// Failure, Note and Violations are preserved through gRPC, although a large error is shortened.
+// RetryAfter, Failure, Note and Violations are preserved through gRPC, although a large error is shortened.
 type Error struct {
 	// Code says what to do next.
 	Code Code
@@ -90,6 +93,9 @@ type Error struct {
 	Message string
 	// Leader is the leader's address, if Code is NotLeader and the leader is known.
 	Leader string
+	// RetryAfter is the shortest pause before the call is repeated, if Code is Full and the coordinator is only busy.
+	// Otherwise it is 0. It corresponds to google.rpc.RetryInfo.
+	RetryAfter time.Duration
 	// Failure is the cause of a job's failure, if Code is Failed.
 	Failure *pb.Failure
 	// Note says why the request was refused and how to fix it. It may be nil.
@@ -148,6 +154,9 @@ func (e *Error) encodeStatus() *status.Status {
 	}
 
 	details := []protoadapt.MessageV1{protoadapt.MessageV1Of(info)}
+	if e.RetryAfter > 0 {
+		details = append(details, protoadapt.MessageV1Of(&errdetails.RetryInfo{RetryDelay: durationpb.New(e.RetryAfter)}))
+	}
 	if e.Failure != nil {
 		details = append(details, protoadapt.MessageV1Of(e.Failure))
 	}
@@ -261,6 +270,8 @@ func errorFromStatus(s *status.Status) *Error {
 		switch d := detail.(type) {
 		case *errdetails.ErrorInfo:
 			e.applyErrorInfo(d)
+		case *errdetails.RetryInfo:
+			e.RetryAfter = d.GetRetryDelay().AsDuration()
 		case *pb.Failure:
 			e.Failure = d
 		case *pb.Note:

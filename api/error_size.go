@@ -33,7 +33,7 @@ func statusWireBytes(s *status.Status) int {
 // are the message, the failure, the note, and the list of violations.
 func (e *Error) shortened(maxBytes int) *Error {
 	short := &Error{
-		Code: e.Code, Leader: e.Leader, Message: shortenText(e.Message, maxBytes),
+		Code: e.Code, Leader: e.Leader, RetryAfter: e.RetryAfter, Message: shortenText(e.Message, maxBytes),
 		Failure: shortenFailure(e.Failure, maxBytes), Note: shortenNote(e.Note, maxBytes),
 	}
 

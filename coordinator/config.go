@@ -113,8 +113,8 @@ type Config struct {
 	JobAccess JobAccessPolicy
 
 	// MaxMemoryBytes limits the memory used for callers, in bytes. The default is 1 GiB. It is split equally among four
-	// uses: open calls, large messages, job definitions, and results in transit. Another eighth of MaxMemoryBytes, on
-	// top of the limit, is used for receiving requests.
+	// uses: open calls, large messages, job definitions, and results in transit. On top of the limit, an eighth of
+	// MaxMemoryBytes is used for receiving requests, and another eighth for the results of waiting submissions.
 	MaxMemoryBytes int64
 	// MaxJobs limits the number of unfinished jobs. The default is 20,000. A user may not have more jobs than the
 	// capacity that remains free, so one user gets at most half of the limit.
@@ -127,9 +127,9 @@ type Config struct {
 	MaxEndedJobs int
 	// MaxSessions limits the workers that are attached at one time. The default is 10,000.
 	MaxSessions int
-	// MaxJobWatchers limits the open calls that watch a job, or that read its result, dead letters or logs. The default
-	// is 20,000. A caller may not have more calls than the capacity that remains free, so one caller gets at most half
-	// of the limit.
+	// MaxJobWatchers limits the open calls that watch or wait for a job, or that read its result, dead letters or logs.
+	// The default is 20,000. A caller may not have more calls than the capacity that remains free, so one caller gets at
+	// most half of the limit.
 	MaxJobWatchers int
 	// MaxResultReaders limits how many of these reads send data at one time, while the others wait for their turn.
 	// Callers share it by the same rule as MaxJobWatchers. The default is 512.
@@ -289,6 +289,7 @@ func (c Config) ledgerConfig() ledger.Config {
 	l.MaxLiveJobs = c.MaxJobs
 	l.MaxEndedJobs = c.MaxEndedJobs
 	l.MaxJobMemoryBytes = c.MaxMemoryBytes / memoryBudgetCount
+	l.MaxHeldResultMemoryBytes = l.MaxJobMemoryBytes / 2
 	l.UnschedulableTimeout = c.NoEligibleWorkerTimeout
 
 	l.InProcessWorker = c.InProcessWorker

@@ -26,7 +26,13 @@ import (
 
 // runOnEventLoop runs f in the event loop, as described above. It returns an error if the store fails.
 func runOnEventLoop[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
-	return enqueueAndAwait(ctx, l, l.enqueueForClient, f)
+	return enqueueAndAwait(ctx, l, l.enqueueForClient, nil, f)
+}
+
+// runOnEventLoopUnlessAnsweredLater is like runOnEventLoop, but skips step 3 if isAnsweredLater is true for f's result.
+// The caller must then wait for the log by other means before it shows anything to its client.
+func runOnEventLoopUnlessAnsweredLater[T any](ctx context.Context, l *leader, isAnsweredLater func(T) bool, f func() (T, error)) (T, error) {
+	return enqueueAndAwait(ctx, l, l.enqueueForClient, isAnsweredLater, f)
 }
 
 // runOnEventLoopAsLeader is like runOnEventLoop, but first checks that this coordinator leads. It is for calls that are
@@ -54,12 +60,14 @@ func runOnEventLoopWithJob[T any](ctx context.Context, l *leader, id model.JobID
 // runOnEventLoopUnthrottled is like runOnEventLoop, but doesn't count toward maxQueuedCalls. Streams use it after they
 // have been admitted.
 func runOnEventLoopUnthrottled[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
-	return enqueueAndAwait(ctx, l, l.enqueue, f)
+	return enqueueAndAwait(ctx, l, l.enqueue, nil, f)
 }
 
 // enqueueAndAwait queues f by calling enqueue, and waits for f's result. It fails as soon as the leader's current
 // healthy period ends, so that the client can try another coordinator.
-func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context.Context, func()) error, f func() (T, error)) (T, error) {
+func enqueueAndAwait[T any](
+	ctx context.Context, l *leader, enqueue func(context.Context, func()) error, isAnsweredLater func(T) bool, f func() (T, error),
+) (T, error) {
 	var none, value T
 	var callErr error
 	healthyCtx := l.healthyPeriod.Load().ctx
@@ -78,7 +86,7 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 		}
 		value, callErr = f()
 		switch {
-		case allowsStaleReads(ctx):
+		case allowsStaleReads(ctx), isAnsweredLater != nil && isAnsweredLater(value):
 			close(replied)
 		case provenTerm.Load() == term || ctx.Value(skipsProofKey{}) != nil:
 			l.dispatcher.WhenFactsDurable(func() { close(replied) })
@@ -93,12 +101,20 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 		return none, toClientError(err)
 	}
 
+	if _, err := awaitReply(ctx, healthyCtx, l, replied); err != nil {
+		return none, err
+	}
+	return value, callErr
+}
+
+// awaitReply waits for the event loop's reply to a call. It fails if the call or the given healthy period ends first.
+func awaitReply[T any](ctx, healthyCtx context.Context, l *leader, replied <-chan T) (none T, err error) {
 	select {
-	case <-replied:
-		return value, callErr
+	case reply := <-replied:
+		return reply, nil
 	case <-healthyCtx.Done():
 		apiErr := *api.AsError(context.Cause(healthyCtx))
-		// If the term has not ended, the facts that f has recorded may still become durable, so the call's effect
+		// If the term has not ended, the facts that the call has recorded may still become durable, so the call's effect
 		// is unknown.
 		mayTakeEffect := !errors.Is(context.Cause(healthyCtx), context.Cause(l.leaderTermCtx))
 		if mayTakeEffect && !admission.IsReadOnlyCall(ctx) {

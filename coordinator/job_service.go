@@ -227,6 +227,8 @@ func (l *leader) refusalToError(response *ledger.Response) error {
 		return rpc.Errorf(api.Full, "you have used your share of the %d jobs that may wait for a reader or be kept by --keep (the coordinator's --max-jobs): "+
 			"read their results (millrace result, or ReadResult with allow_partial), or remove them (RemoveJob, millrace rm). "+
 			"To avoid this, submit jobs whose results you don't need with a short keep_for (--keep)", l.c.config.MaxJobs)
+	case ledger.ResponseHeldResultsFull:
+		return rpc.TryAgainErrorf("the results of your latest waiting submissions fill your share of their memory (the coordinator's --max-memory)")
 	case ledger.ResponseMemoryFull:
 		return rpc.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): "+
 			"remove finished jobs (RemoveJob, millrace rm). To avoid this, submit jobs with a short keep_for (--keep)", l.c.config.MaxMemoryBytes/memoryBudgetCount>>20)

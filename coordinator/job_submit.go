@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -23,7 +24,7 @@ import (
 
 // This file handles the submission of a job, which has these steps:
 //
-//  1. SubmitJob completes and validates the request, and authorizes the caller.
+//  1. submitJob completes and validates the request, and authorizes the caller.
 //  2. submitToLedger applies a JobSubmitted event on the event loop, and waits until the new job is durable.
 //  3. If the spec is too large for the log, its large fields are written to the store. The job waits for them as it
 //     would for an upload.
@@ -36,8 +37,9 @@ import (
 // (see job_submit_key.go). It may replace a stream. Or it may be the next run of an incremental job whose previous run
 // is unfinished, and then that run is retried first (see job_incremental.go).
 
-// SubmitJob adds a job, and replies once the job is durable.
-func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
+// submitJob adds a job, and returns once the job is durable. However, if wait is not nil and can begin together with a
+// new job, submitJob returns at once, and its response has no job (see job_submit_wait.go).
+func (s *jobService) submitJob(ctx context.Context, r *pb.SubmitJobRequest, wait *submissionWait) (*pb.SubmitJobResponse, error) {
 	if err := completeSubmittedUploads(r); err != nil {
 		return nil, err
 	}
@@ -76,8 +78,8 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 		return nil, err
 	}
 
-	response, keyAction, err := l.submitToLedger(ctx, submission, incrementalRetry, fitsInStore)
-	if err != nil || response.Forgotten { // a forgotten job has nothing left to store or start
+	response, keyAction, err := l.submitToLedger(ctx, submission, incrementalRetry, fitsInStore, wait)
+	if err != nil || response.Forgotten || response.Job == nil { // there is nothing left to store or start
 		return response, err
 	}
 	id, err := l.idCodec.parse(response.GetJob().GetId())
@@ -117,7 +119,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 // SubmitLargeJob adds a job whose request is too large for one message, and arrives in chunks.
 func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) error {
 	return s.c.admissionGate.ReceiveLargeSubmission(stream, func(r *pb.SubmitJobRequest) error {
-		response, err := s.SubmitJob(stream.Context(), r)
+		response, err := s.submitJob(stream.Context(), r, nil)
 		if err != nil {
 			return err
 		}
@@ -135,12 +137,21 @@ func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) e
 // continues, or nil. If the submission's key is in use, no job is added, and the returned action says what remains to
 // be done with the job that has the key.
 func (l *leader) submitToLedger(
-	ctx context.Context, submission ledger.JobSubmitted, incrementalRetry *preparedRetry, fitsInStore bool,
+	ctx context.Context, submission ledger.JobSubmitted, incrementalRetry *preparedRetry, fitsInStore bool, wait *submissionWait,
 ) (*pb.SubmitJobResponse, retries.Action, error) {
+	if wait != nil {
+		if wait.leader != l { // a new term has begun during the call
+			return nil, retries.Refuse, toClientError(context.Cause(wait.leader.leaderTermCtx))
+		}
+		wait.user, wait.key = submission.Settings.User, submission.Key
+		submission.WaitsForJob = true
+	}
+
 	keyAction := retries.StartNewJob
-	response, err := runOnEventLoop(ctx, l, func() (response *pb.SubmitJobResponse, err error) {
+	hasBegunWait := func(response *pb.SubmitJobResponse) bool { return response != nil && response.Job == nil }
+	response, err := runOnEventLoopUnlessAnsweredLater(ctx, l, hasBegunWait, func() (response *pb.SubmitJobResponse, err error) {
 		// Reject only a new job. A repeated submission needs no space in the store.
-		if !fitsInStore && l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key) == nil {
+		if !fitsInStore && l.ledger.EarlierJob(&submission) == 0 {
 			l.applyEvent(ledger.StoreFilled{})
 			return nil, errStoreFull
 		}
@@ -159,18 +170,22 @@ func (l *leader) submitToLedger(
 		var ledgerResponse *ledger.Response
 		l.withNewJobSpan(ctx, func() { ledgerResponse = l.applyEvent(submission) })
 		if ledgerResponse.AlreadyExisted {
-			response, keyAction, err = l.resolveDuplicateJobKey(submission)
+			response, keyAction, err = l.resolveDuplicateJobKey(submission, ledgerResponse.Job)
 			return response, err
 		}
 		if err := l.refusalToError(ledgerResponse); err != nil {
 			return nil, err
 		}
 
+		l.jobOwners.Store(ledgerResponse.Job, ownershipFromSettings(submission.Settings))
+		if wait != nil && submission.Settings.SpecOverflow == nil {
+			wait.begin(ledgerResponse.Job)
+			return &pb.SubmitJobResponse{}, nil
+		}
 		view, err := l.buildJobView(ledgerResponse.Job)
 		if err != nil {
 			return nil, err
 		}
-		l.jobOwners.Store(ledgerResponse.Job, ownershipFromSettings(submission.Settings))
 		l.dispatcher.WhenDurable(func() {
 			l.logger.Info("job submitted",
 				"job", view.GetId(), "name", view.GetName(), "key", submission.Key, "user", submission.Settings.User)
@@ -241,11 +256,11 @@ func checkSubmission(r *pb.SubmitJobRequest) error {
 		return err
 	}
 
-	if keepFor := r.GetKeepFor(); keepFor != nil {
-		d := keepFor.AsDuration()
-		if keepFor.CheckValid() != nil || d < 0 || d > maxDurationSetting {
-			return rpc.InvalidFieldf("keep_for", "keep_for is %s; it must be from 0s to %s", jobspec.FormatDuration(d), jobspec.FormatDuration(maxDurationSetting))
-		}
+	if err := checkDurationField("keep_for", r.GetKeepFor()); err != nil {
+		return err
+	}
+	if err := checkDurationField("wait", r.GetWait()); err != nil {
+		return err
 	}
 	if finishBy := r.GetFinishBy(); finishBy != nil {
 		t := finishBy.AsTime()
@@ -266,6 +281,15 @@ func checkSubmission(r *pb.SubmitJobRequest) error {
 
 	if r.GetSpec().GetSource().GetStdin() && r.GetSpec().GetFollow() == nil {
 		return rpc.InvalidFieldf("spec.source.stdin", "source.stdin: only a stream takes appends: add follow, or leave stdin out and send the data as an upload (SubmitJobRequest.uploads)")
+	}
+	return nil
+}
+
+// checkDurationField validates an optional duration of a request.
+func checkDurationField(field string, value *durationpb.Duration) error {
+	d := value.AsDuration()
+	if value != nil && (value.CheckValid() != nil || d < 0 || d > maxDurationSetting) {
+		return rpc.InvalidFieldf(field, "%s is %s; it must be from 0s to %s", field, jobspec.FormatDuration(d), jobspec.FormatDuration(maxDurationSetting))
 	}
 	return nil
 }

@@ -49,13 +49,19 @@ func (s *jobService) getJobByKey(ctx context.Context, r *pb.GetJobRequest) (*pb.
 	return &pb.GetJobResponse{Job: finishView()}, nil
 }
 
-// resolveDuplicateJobKey builds the response to a submission whose key is in use, and returns the action that remains
-// to be taken. It runs on the event loop.
-func (l *leader) resolveDuplicateJobKey(submission ledger.JobSubmitted) (*pb.SubmitJobResponse, retries.Action, error) {
+// resolveDuplicateJobKey builds the response to a submission that repeats the job with the given ID, and returns the
+// action that remains to be taken. It runs on the event loop.
+func (l *leader) resolveDuplicateJobKey(submission ledger.JobSubmitted, id model.JobID) (*pb.SubmitJobResponse, retries.Action, error) {
 	key := l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key)
 
 	// Describe the key's job. If the job is forgotten, only what the key has recorded is known about it.
-	forgotten := &pb.Job{Id: l.idCodec.format(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
+	forgotten := &pb.Job{Id: l.idCodec.format(id), User: submission.Settings.User, State: pb.JobState_JOB_STATE_DONE}
+	if key == nil { // the key was dropped too, and the ledger has recognized the request by its held result
+		if !submission.IsTemporaryKey {
+			forgotten.Key = submission.Key
+		}
+		return &pb.SubmitJobResponse{Job: forgotten, Existed: true, Forgotten: true}, retries.Refuse, nil
+	}
 	if !key.IsClientGenerated {
 		forgotten.Key = key.Name
 	}

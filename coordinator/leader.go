@@ -75,7 +75,8 @@ type leader struct {
 	sessionRefusalLogLimit connlimit.LogLimiter     // limits log lines, since a refused worker keeps retrying
 	gossipMembers          map[string]gossip.Member // shared with eventLoop
 
-	jobs map[model.JobID]*jobEntry
+	jobs               map[model.JobID]*jobEntry
+	waitingSubmissions map[model.JobID][]*submissionWait
 	// Limits for streams that watch jobs, read results and upload files.
 	watcherBudget, readerBudget, uploaderBudget *admission.Budget
 }
@@ -98,6 +99,8 @@ func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 		workerInfos:      workerTable{},
 		gossipMembers:    loop.gossipMembers,
 		jobs:             make(map[model.JobID]*jobEntry),
+
+		waitingSubmissions: make(map[model.JobID][]*submissionWait),
 
 		watcherBudget:  admission.NewBudget(int64(config.MaxJobWatchers), "too many calls watch or wait for jobs"),
 		readerBudget:   admission.NewBudget(int64(config.MaxResultReaders), "too many calls read results"),

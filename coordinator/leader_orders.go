@@ -59,6 +59,8 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 		l.getOrCreateJobEntry(o.Job).wakeSubscribers()
 	case ledger.AnnounceStageEnded:
 		l.handleStageEnded(o)
+	case ledger.AnswerWaitingSubmissions:
+		l.answerWaitingSubmissions(o)
 	case ledger.AnnounceJobEnded:
 		l.handleJobEnded(o)
 	case ledger.AnnounceJobForgotten:

@@ -88,7 +88,7 @@ func (l *leader) refuseAppend(ctx context.Context, id model.JobID, reason string
 			entry.appendRefusal = refusal
 			entry.producersWaitUntil = l.now.Add(producerRetryTime)
 		}
-		return rpc.ErrorFromNote(api.Full, refusal)
+		return &api.Error{Code: api.Full, Message: refusal.GetText(), Note: refusal, RetryAfter: rpc.RetryDelay}
 	})
 }
 

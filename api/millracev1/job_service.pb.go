@@ -1051,7 +1051,20 @@ type SubmitJobRequest struct {
 	//
 	// Request IDs share a namespace with `key`, so don't use the same string as both a request ID and a
 	// key.
-	RequestId     string `protobuf:"bytes,10,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	RequestId string `protobuf:"bytes,10,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// How long the call waits for the job to end. If the job ends as DONE in that time, and its result has at
+	// most 32 KiB, the response contains the result, so a small job needs only one call. Whenever the response
+	// has no `result_header`, call ReadResult, which returns the result or the job's failure. The job
+	// continues if the time runs out or the call breaks, so keep this time below the call's deadline.
+	//
+	// If the response is lost, repeat the request with the same `request_id` or `key`. It returns the same
+	// result for at least 30 seconds, even after a failover. If the results that are held for this purpose
+	// fill their memory, a new submission that waits is told to try again.
+	//
+	// The call doesn't wait for a stream, a job with uploads or a result that can be read only once, nor if
+	// the request is larger than 64 KiB or is sent with SubmitLargeJob. The result of an incremental job is
+	// always read with ReadResult.
+	Wait          *durationpb.Duration `protobuf:"bytes,11,opt,name=wait,proto3" json:"wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1156,6 +1169,13 @@ func (x *SubmitJobRequest) GetRequestId() string {
 	return ""
 }
 
+func (x *SubmitJobRequest) GetWait() *durationpb.Duration {
+	if x != nil {
+		return x.Wait
+	}
+	return nil
+}
+
 // SubmitJobResponse answers SubmitJob.
 type SubmitJobResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1171,8 +1191,13 @@ type SubmitJobResponse struct {
 	// True if this request's changes to limits, environment variables or code were ignored because the
 	// existing job is still running.
 	ChangesIgnored bool `protobuf:"varint,5,opt,name=changes_ignored,json=changesIgnored,proto3" json:"changes_ignored,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Set if `result` is the job's whole result, which may be empty. See SubmitJobRequest.wait.
+	ResultHeader *ResultHeader `protobuf:"bytes,6,opt,name=result_header,json=resultHeader,proto3" json:"result_header,omitempty"`
+	// The bytes that ReadResult would send. The result counts as read. A repeated request can return it even
+	// if `forgotten` is true.
+	Result        []byte `protobuf:"bytes,7,opt,name=result,proto3" json:"result,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubmitJobResponse) Reset() {
@@ -1238,6 +1263,20 @@ func (x *SubmitJobResponse) GetChangesIgnored() bool {
 		return x.ChangesIgnored
 	}
 	return false
+}
+
+func (x *SubmitJobResponse) GetResultHeader() *ResultHeader {
+	if x != nil {
+		return x.ResultHeader
+	}
+	return nil
+}
+
+func (x *SubmitJobResponse) GetResult() []byte {
+	if x != nil {
+		return x.Result
+	}
+	return nil
 }
 
 // SubmitLargeJobRequest is a piece of an encoded SubmitJobRequest.
@@ -4554,7 +4593,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"speculated\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
 	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12-\n" +
-	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\"\x95\x03\n" +
+	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\"\xc4\x03\n" +
 	"\x10SubmitJobRequest\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
@@ -4567,13 +4606,16 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0eclient_options\x18\t \x01(\v2\x14.google.protobuf.AnyR\rclientOptions\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\n" +
-	" \x01(\tR\trequestId\"\xcd\x01\n" +
+	" \x01(\tR\trequestId\x12-\n" +
+	"\x04wait\x18\v \x01(\v2\x19.google.protobuf.DurationR\x04wait\"\xa5\x02\n" +
 	"\x11SubmitJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x18\n" +
 	"\aexisted\x18\x02 \x01(\bR\aexisted\x123\n" +
 	"\x05retry\x18\x03 \x01(\v2\x1d.millrace.v1.RetryJobResponseR\x05retry\x12\x1c\n" +
 	"\tforgotten\x18\x04 \x01(\bR\tforgotten\x12'\n" +
-	"\x0fchanges_ignored\x18\x05 \x01(\bR\x0echangesIgnored\"J\n" +
+	"\x0fchanges_ignored\x18\x05 \x01(\bR\x0echangesIgnored\x12>\n" +
+	"\rresult_header\x18\x06 \x01(\v2\x19.millrace.v1.ResultHeaderR\fresultHeader\x12\x16\n" +
+	"\x06result\x18\a \x01(\fR\x06result\"J\n" +
 	"\x15SubmitLargeJobRequest\x12\x1d\n" +
 	"\n" +
 	"size_bytes\x18\x01 \x01(\x03R\tsizeBytes\x12\x12\n" +
@@ -4972,88 +5014,90 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	55, // 31: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
 	61, // 32: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
 	69, // 33: millrace.v1.SubmitJobRequest.client_options:type_name -> google.protobuf.Any
-	1,  // 34: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	49, // 35: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	1,  // 36: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	49, // 37: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	1,  // 38: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 39: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
-	0,  // 40: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
-	1,  // 41: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
-	1,  // 42: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 43: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	68, // 44: millrace.v1.UpdateJobRequest.changes:type_name -> millrace.v1.JobSpec
-	70, // 45: millrace.v1.UpdateJobRequest.update_mask:type_name -> google.protobuf.FieldMask
-	1,  // 46: millrace.v1.UpdateJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 47: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 48: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	71, // 49: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	54, // 50: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	64, // 51: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	64, // 52: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	64, // 53: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	34, // 54: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	72, // 55: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	56, // 56: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	61, // 57: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
-	39, // 58: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
-	73, // 59: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	68, // 60: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
-	57, // 61: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
-	58, // 62: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
-	55, // 63: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
-	68, // 64: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
-	1,  // 65: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	52, // 66: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	53, // 67: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	61, // 68: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	7,  // 69: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	9,  // 70: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	11, // 71: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	13, // 72: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	15, // 73: millrace.v1.JobService.Append:input_type -> millrace.v1.AppendRequest
-	17, // 74: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	19, // 75: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	21, // 76: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	23, // 77: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	27, // 78: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	29, // 79: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	25, // 80: millrace.v1.JobService.UpdateJob:input_type -> millrace.v1.UpdateJobRequest
-	32, // 81: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	35, // 82: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	44, // 83: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	46, // 84: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	48, // 85: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	50, // 86: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	37, // 87: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
-	40, // 88: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
-	42, // 89: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
-	8,  // 90: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	10, // 91: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	12, // 92: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	14, // 93: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	16, // 94: millrace.v1.JobService.Append:output_type -> millrace.v1.AppendResponse
-	18, // 95: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	20, // 96: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	22, // 97: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	24, // 98: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	28, // 99: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	30, // 100: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	26, // 101: millrace.v1.JobService.UpdateJob:output_type -> millrace.v1.UpdateJobResponse
-	33, // 102: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	36, // 103: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	45, // 104: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	47, // 105: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	49, // 106: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	51, // 107: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	38, // 108: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
-	41, // 109: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
-	43, // 110: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
-	90, // [90:111] is the sub-list for method output_type
-	69, // [69:90] is the sub-list for method input_type
-	69, // [69:69] is the sub-list for extension type_name
-	69, // [69:69] is the sub-list for extension extendee
-	0,  // [0:69] is the sub-list for field type_name
+	64, // 34: millrace.v1.SubmitJobRequest.wait:type_name -> google.protobuf.Duration
+	1,  // 35: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
+	49, // 36: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	34, // 37: millrace.v1.SubmitJobResponse.result_header:type_name -> millrace.v1.ResultHeader
+	1,  // 38: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
+	49, // 39: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	1,  // 40: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 41: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
+	0,  // 42: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
+	1,  // 43: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
+	1,  // 44: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 45: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
+	68, // 46: millrace.v1.UpdateJobRequest.changes:type_name -> millrace.v1.JobSpec
+	70, // 47: millrace.v1.UpdateJobRequest.update_mask:type_name -> google.protobuf.FieldMask
+	1,  // 48: millrace.v1.UpdateJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 49: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 50: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	71, // 51: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	54, // 52: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	64, // 53: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	64, // 54: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	64, // 55: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	34, // 56: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	72, // 57: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	56, // 58: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	61, // 59: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
+	39, // 60: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
+	73, // 61: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	68, // 62: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
+	57, // 63: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
+	58, // 64: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
+	55, // 65: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
+	68, // 66: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
+	1,  // 67: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	52, // 68: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	53, // 69: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	61, // 70: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	7,  // 71: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	9,  // 72: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	11, // 73: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	13, // 74: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	15, // 75: millrace.v1.JobService.Append:input_type -> millrace.v1.AppendRequest
+	17, // 76: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	19, // 77: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	21, // 78: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	23, // 79: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	27, // 80: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	29, // 81: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	25, // 82: millrace.v1.JobService.UpdateJob:input_type -> millrace.v1.UpdateJobRequest
+	32, // 83: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	35, // 84: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	44, // 85: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	46, // 86: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	48, // 87: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	50, // 88: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	37, // 89: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
+	40, // 90: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
+	42, // 91: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
+	8,  // 92: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	10, // 93: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	12, // 94: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	14, // 95: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	16, // 96: millrace.v1.JobService.Append:output_type -> millrace.v1.AppendResponse
+	18, // 97: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	20, // 98: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	22, // 99: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	24, // 100: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	28, // 101: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	30, // 102: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	26, // 103: millrace.v1.JobService.UpdateJob:output_type -> millrace.v1.UpdateJobResponse
+	33, // 104: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	36, // 105: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	45, // 106: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	47, // 107: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	49, // 108: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	51, // 109: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	38, // 110: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
+	41, // 111: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
+	43, // 112: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
+	92, // [92:113] is the sub-list for method output_type
+	71, // [71:92] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }

@@ -124,6 +124,22 @@ type admittedCall struct {
 	// that only workers and coordinators may call.
 	releaseReceiveWindow func()
 	provenTerm           atomic.Uint64 // see ProvenTerm
+	requestBytes         int64         // the memory of the latest request
+}
+
+// PrepareToWait reports whether a unary call may wait for a job. A call with a large request may not, because it holds
+// a read permit, which its caller's other calls need. If the request is small, PrepareToWait also lowers the call's
+// memory charge to watchCallBytes. The stream's window stays empty, because gRPC has read a unary call's stream to its
+// end before it starts the handler.
+func PrepareToWait(ctx context.Context) bool {
+	call, ok := ctx.Value(admittedCallKey{}).(*admittedCall)
+	if !ok {
+		return true
+	}
+	if call.requestBytes <= maxWaitingSubmissionBytes {
+		call.releaseReceiveWindow()
+	}
+	return call.requestBytes <= maxSmallMessageBytes
 }
 
 // ProvenTerm returns the variable in which a call's handler records the term for which it has proved that its

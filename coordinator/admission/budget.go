@@ -201,5 +201,5 @@ func (b *Budget) removeWaiter(w *budgetWaiter) bool {
 
 // ExhaustedError returns the error for a caller that has used its share.
 func (b *Budget) ExhaustedError() error {
-	return rpc.Errorf(api.Full, "%s, and you have used your share: try again in a moment", b.exhaustedMessage)
+	return rpc.TryAgainErrorf("%s, and you have used your share", b.exhaustedMessage)
 }

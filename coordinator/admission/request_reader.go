@@ -40,6 +40,9 @@ const (
 	// maxWatchRequestBytes is a size limit for the requests of calls that wait for a job. Only a call with a request up
 	// to this size gets the lower charge watchCallBytes.
 	maxWatchRequestBytes = 1 << 10
+	// maxWaitingSubmissionBytes is the same limit for a submission that waits. It is higher, because such a call has only
+	// one goroutine.
+	maxWaitingSubmissionBytes = 16 << 10
 )
 
 // oversizedRequestAdvice is appended to the error message for a request that is too large.
@@ -129,6 +132,7 @@ func (r *requestReader) readRequest(receive func(any) error, m any) error {
 	}
 
 	size, err := validateAndDecodeRequest(data, m)
+	r.requestBytes = size
 	if err != nil || size <= maxSmallMessageBytes {
 		r.releaseReadPermit()
 		return err

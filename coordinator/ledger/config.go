@@ -90,6 +90,11 @@ type Config struct {
 
 	// MaxJobMemoryBytes limits the memory of live and retained jobs.
 	MaxJobMemoryBytes int64
+	// ResultHoldTime is how long the result of a waiting submission is held, from the step that decides to send it. The
+	// API promises 30 seconds, and the rest of the default allows for the log write that precedes the response.
+	// MaxHeldResultMemoryBytes limits the memory of these results.
+	ResultHoldTime           time.Duration
+	MaxHeldResultMemoryBytes int64
 
 	// UnschedulableTimeout is how long a job waits for a worker that can run it.
 	UnschedulableTimeout time.Duration
@@ -139,5 +144,7 @@ func DefaultConfig() Config {
 
 		MaxEndedJobs: 1_000, MaxLiveJobs: 20_000, MaxCordonedWorkers: 100_000, MaxSubmissionKeys: 200_000,
 		MaxJobMemoryBytes: 256 << 20, UnschedulableTimeout: 24 * time.Hour, UploadIdleTimeout: 10 * time.Minute,
+
+		ResultHoldTime: 35 * time.Second, MaxHeldResultMemoryBytes: 128 << 20,
 	}
 }

@@ -36,7 +36,17 @@ type (
 		// RetryFirst is set if an unfinished earlier job should be continued first (see
 		// State.FindResumableJobForBookmark). It is the request to retry that job.
 		RetryFirst *JobRetried
+		// WaitsForJob is set if a SubmissionWaitBegan will follow.
+		WaitsForJob bool
 	}
+	// SubmissionWaitBegan reports that an accepted submission waits for its job, which may have ended or be forgotten.
+	// Unless the wait is abandoned, an AnswerWaitingSubmissions follows. User and Key are those of the submission.
+	SubmissionWaitBegan struct {
+		Job       model.JobID
+		User, Key string
+	}
+	// SubmissionWaitAbandoned reports that an unanswered submission no longer waits for its job.
+	SubmissionWaitAbandoned struct{ Job model.JobID }
 	// UploadProgressed reports that a client is uploading files of a job.
 	UploadProgressed struct{ Job model.JobID }
 	// FilesUploaded reports that a client has uploaded all files of a job.

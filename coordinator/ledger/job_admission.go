@@ -25,6 +25,9 @@ func (l *Ledger) checkSubmissionLimits(e *JobSubmitted) ResponseCode {
 	if !l.hasMemoryCapacity(user, submissionBytes(e.Settings, e.Spec, e.Uploads)) {
 		return ResponseMemoryFull
 	}
+	if e.WaitsForJob && !l.canHoldResult(user, maxHeldResultMemoryBytes) {
+		return ResponseHeldResultsFull
+	}
 	return ResponseOK
 }
 

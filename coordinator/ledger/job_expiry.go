@@ -110,15 +110,16 @@ func (l *Ledger) jobExpiryWithMinRetention(job *state.Job, minRetention time.Dur
 //
 // Jobs that are being read are neither counted nor pruned; the shell limits their number. Failed streams and jobs
 // that are kept for bookmarks are counted as if they belonged to a separate user. So their user's later jobs don't
-// push them out. The jobs with an extended retention are a third such user.
+// push them out. The jobs with an extended retention are a third such user, and those with a held result are a fourth.
+// A flood of waiting submissions thus doesn't push out a job whose client may still resume ReadResult.
 func (l *Ledger) pruneEndedJobs() {
 	if l.prunableJobCount <= l.cfg.MaxEndedJobs {
 		return
 	}
 
 	type retentionBucket struct {
-		user                  string
-		isAwaited, isExtended bool
+		user                          string
+		isAwaited, isExtended, isHeld bool
 	}
 	jobsByBucket := map[retentionBucket][]*state.Job{}
 	var buckets []retentionBucket // in a deterministic order, unlike the map's keys
@@ -131,6 +132,7 @@ func (l *Ledger) pruneEndedJobs() {
 			user:       job.Settings.User,
 			isAwaited:  job.RetainsIncrementalDeadLetters() || job.IsStreamAwaitingRetry(),
 			isExtended: hasExtendedRetention(job),
+			isHeld:     l.hasHeldResult(job),
 		}
 		if len(jobsByBucket[bucket]) == 0 {
 			buckets = append(buckets, bucket)
@@ -225,10 +227,14 @@ func (l *Ledger) handleReaderClosed(e ReaderClosed) {
 func (l *Ledger) stopAwaitingReader(job *state.Job, readers *facts.HasReadersSet) {
 	readers.Job = uint64(job.ID)
 	readers.EndsReaderWait = true
+	l.logUnpinningFact(job, readers)
+}
 
+// logUnpinningFact logs a fact that may unpin an ended job, and updates the counts of pinned and prunable jobs.
+func (l *Ledger) logUnpinningFact(job *state.Job, f state.Fact) {
 	l.jobMemory.adjustForJob(job, -1)
 	l.adjustPrunableJobCount(job, -1)
-	l.logFact(readers)
+	l.logFact(f)
 	l.jobMemory.adjustForJob(job, 1)
 	l.adjustPrunableJobCount(job, 1)
 }

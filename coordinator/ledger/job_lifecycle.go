@@ -358,6 +358,7 @@ func (l *Ledger) releaseEndedJob(job *job) {
 	l.spillEndedJobOutputs(job.Job)
 	l.scheduleJobExpiry(l.defaultJobExpiry(job.Job))
 	l.adjustPrunableJobCount(job.Job, 1)
+	l.answerWaitingSubmissions(job.Job)
 	l.pruneEndedJobs()
 
 	l.maybeSweepOrphanedTimers()

@@ -15,11 +15,11 @@ import (
 
 // handleJobSubmitted adds a job and starts it. A submission that repeats an earlier key returns the earlier job.
 func (l *Ledger) handleJobSubmitted(e JobSubmitted) *Response {
-	if k := l.state.SubmissionKey(e.Settings.User, e.Key); e.Key != "" && k != nil {
-		if l.state.Job(k.Job) == nil {
-			return &Response{Code: ResponseJobForgotten, Job: k.Job, AlreadyExisted: true}
+	if id := l.EarlierJob(&e); id != 0 {
+		if l.state.Job(id) == nil {
+			return &Response{Code: ResponseJobForgotten, Job: id, AlreadyExisted: true}
 		}
-		return &Response{Job: k.Job, AlreadyExisted: true}
+		return &Response{Job: id, AlreadyExisted: true}
 	}
 	if conflictingJob := l.liveJobUsingBookmark(e.Settings); conflictingJob != 0 {
 		return &Response{Code: ResponseBookmarkInUse, Job: conflictingJob}
@@ -53,6 +53,18 @@ func (l *Ledger) handleJobSubmitted(e JobSubmitted) *Response {
 	l.jobMemory.adjustForJob(job.Job, 1)
 	l.notifyJobChanged(job.ID)
 	return &Response{Job: job.ID}
+}
+
+// EarlierJob returns the job, possibly forgotten, that a submission repeats. It returns 0 if the submission is new.
+func (l *Ledger) EarlierJob(e *JobSubmitted) model.JobID {
+	if k := l.state.SubmissionKey(e.Settings.User, e.Key); e.Key != "" && k != nil {
+		return k.Job
+	}
+	// MaxSubmissionKeys may have dropped the key of a job whose result is still held.
+	if held := l.state.HeldResult(e.Settings.User, e.Key); held != nil && held.RequestHash == e.Settings.RequestHash {
+		return model.JobID(held.Job)
+	}
+	return 0
 }
 
 func (l *Ledger) handleJobCancelled(e JobCancelled) ResponseCode {
@@ -96,6 +108,9 @@ func (l *Ledger) handleJobRemoved(e JobRemoved) ResponseCode {
 		return ResponseJobNotFound
 	case !job.Phase.HasEnded():
 		return ResponseJobRunning
+	}
+	if l.hasHeldResult(job) {
+		l.logFact(&facts.HeldResultsDropped{Job: uint64(job.ID)})
 	}
 	l.forgetJob(job)
 	return ResponseOK

@@ -68,6 +68,11 @@ type Ledger struct {
 	// storeFullUntil is the time up to which the store counts as full; see evictJobsPastRetention.
 	storeFullUntil model.Time
 
+	// These fields belong to job_held_results.go.
+	waitingSubmissionCountByJob map[model.JobID]int // no entry for 0
+	isHeldResultExpiryScheduled bool
+	termStartedAt               model.Time
+
 	timers           timerHeap
 	nextJobExpiryAt  model.Time // the time of the next forgetExpiredJobs
 	jobMemory        jobMemoryUsage
@@ -120,6 +125,8 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 		workerGroupsByKey:           map[string]*workerGroup{},
 		jobsWithFailedAttempts:      map[model.JobID]bool{},
 		jobMemory:                   newJobMemoryUsage(0),
+		waitingSubmissionCountByJob: map[model.JobID]int{},
+		termStartedAt:               at,
 		readerCountByJob:            map[model.JobID]int{},
 		queueSpillsInProgress:       map[model.Range]int{},
 	}
@@ -162,6 +169,7 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 
 	// Clean up what can't have survived the previous leader.
 	l.closeReadersFromPreviousTerm()
+	l.scheduleHeldResultExpiry()
 	if cfg.InProcessWorker {
 		for _, id := range slices.Sorted(maps.Keys(l.liveJobs)) {
 			l.endInterruptedLocalJob(l.liveJobs[id])
@@ -278,6 +286,10 @@ func (l *Ledger) handleEvent(e Event) {
 		} else {
 			l.setResponse(e.Job, code)
 		}
+	case SubmissionWaitBegan:
+		l.handleSubmissionWaitBegan(e)
+	case SubmissionWaitAbandoned:
+		l.handleSubmissionWaitAbandoned(e)
 	case ReaderOpened:
 		l.handleReaderOpened(e)
 	case ReaderClosed:

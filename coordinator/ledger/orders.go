@@ -4,6 +4,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -95,6 +96,12 @@ type (
 type (
 	// NotifyJobChanged notifies watchers that a job has changed.
 	NotifyJobChanged struct{ Job model.JobID }
+	// AnswerWaitingSubmissions ends the wait of all submissions that wait for a job. Like a Response, the shell builds
+	// the answer at once, and sends it when a new log entry is durable. Result is nil unless the answer includes it.
+	AnswerWaitingSubmissions struct {
+		Job    model.JobID
+		Result *facts.ResultHeld
+	}
 	// WakeQueueReaders reports that one of a stream's queues has grown. The new bytes may not be durable yet.
 	WakeQueueReaders struct{ Job model.JobID }
 	// NotifyWorkerChanged reports that a worker's state may have changed.
@@ -188,4 +195,5 @@ const (
 	ResponseTooManyProducers                      // the stream has MaxProducers already
 	ResponseQueueFull                             // the stream's queue is full: try again later
 	ResponseDriverReplaced                        // the stream has another driver, or has ended
+	ResponseHeldResultsFull                       // the held results fill their memory: try again in a moment
 )

@@ -47,6 +47,10 @@ func (s *State) applyFact(f Fact) error {
 		return s.applyJobAdded(f)
 	case *facts.KeysDropped:
 		s.applySubmissionKeysDropped(f)
+	case *facts.ResultHeld:
+		return s.applyResultHeld(f)
+	case *facts.HeldResultsDropped:
+		return s.applyHeldResultsDropped(f)
 	case *facts.LivenessSet:
 		s.LeaderLiveness = LeaderLiveness{HasStandby: f.HasStandby, LacksWorkers: f.LacksWorkers, HeardWorkers: int(f.HeardWorkers)}
 	case *facts.ClockSkewSet:

@@ -42,6 +42,7 @@ func (s *State) CaptureSnapshot() (encode func() []byte) {
 		HeardWorkers: int64(s.LeaderLiveness.HeardWorkers),
 
 		CommittedOffsets: slices.Clone(s.LastCommits),
+		HeldResults:      slices.Clone(s.HeldResults),
 	}
 	return func() []byte { return model.MustMarshal(m) }
 }

@@ -35,6 +35,10 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	s.ClockSkew = model.Duration(m.ClockSkew)
 	s.ClockSkewMeasuredAt = model.Time(m.ClockSkewMeasuredAt)
 	s.LastCommits = m.CommittedOffsets
+	s.HeldResults = m.HeldResults
+	for _, result := range s.HeldResults {
+		s.heldResultIndex.add(result)
+	}
 	if d.err != nil {
 		return nil, fmt.Errorf("read a snapshot: %w", d.err)
 	}

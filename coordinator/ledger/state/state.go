@@ -40,7 +40,10 @@ type State struct {
 	LeaderLiveness      LeaderLiveness
 	// LastCommits has the last commit of each stream whose results the ledger keeps, sorted by Job.WriterJob.
 	LastCommits []*facts.CommittedOffsets
+	// HeldResults are the results that were recently sent to waiting submissions, oldest first. See held_results.go.
+	HeldResults []*facts.ResultHeld
 
+	heldResultIndex    heldResultIndex
 	jobsByID           map[model.JobID]*Job
 	submissionKeysByID map[submissionKeyID]*SubmissionKey
 }
@@ -70,7 +73,10 @@ const maxRetainedTerms = 1000
 
 // New returns a state without any job.
 func New() *State {
-	return &State{jobsByID: map[model.JobID]*Job{}, submissionKeysByID: map[submissionKeyID]*SubmissionKey{}}
+	return &State{
+		jobsByID: map[model.JobID]*Job{}, submissionKeysByID: map[submissionKeyID]*SubmissionKey{},
+		heldResultIndex: newHeldResultIndex(),
+	}
 }
 
 // SubmissionKey makes a job's submission idempotent. A key belongs to one user, and is kept after its job has been

@@ -143,7 +143,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 		return nil, Peer{}, rpc.Errorf(api.Forbidden, "%v", err)
 	}
 	if !s.rateLimiter.Allow() {
-		return nil, Peer{}, rpc.Errorf(api.Full, "too many certificate requests; try again in a moment")
+		return nil, Peer{}, rpc.TryAgainErrorf("too many certificate requests")
 	}
 
 	csr, err := parseSigningRequest(request)

@@ -5,6 +5,7 @@ package rpc
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -16,6 +17,14 @@ import (
 // Errorf returns an error with a code and a formatted message.
 func Errorf(code api.Code, format string, args ...any) *api.Error {
 	return &api.Error{Code: code, Message: fmt.Sprintf(format, args...)}
+}
+
+// RetryDelay is the pause after which a client may repeat a call that was refused because the coordinator was busy.
+const RetryDelay = 100 * time.Millisecond
+
+// TryAgainErrorf returns the error for a limit that clears up by itself. Clients repeat such a call after a pause.
+func TryAgainErrorf(format string, args ...any) *api.Error {
+	return &api.Error{Code: api.Full, Message: fmt.Sprintf(format, args...) + ": try again in a moment", RetryAfter: RetryDelay}
 }
 
 // ErrorFromNote returns an error that consists of a note.

@@ -70,6 +70,8 @@ type Fact struct {
 	//	*Fact_ResultsConfirmed
 	//	*Fact_JobRevised
 	//	*Fact_JobWarned
+	//	*Fact_ResultHeld
+	//	*Fact_HeldResultsDropped
 	Change        isFact_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -409,6 +411,24 @@ func (x *Fact) GetJobWarned() *JobWarned {
 	return nil
 }
 
+func (x *Fact) GetResultHeld() *ResultHeld {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_ResultHeld); ok {
+			return x.ResultHeld
+		}
+	}
+	return nil
+}
+
+func (x *Fact) GetHeldResultsDropped() *HeldResultsDropped {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_HeldResultsDropped); ok {
+			return x.HeldResultsDropped
+		}
+	}
+	return nil
+}
+
 type isFact_Change interface {
 	isFact_Change()
 }
@@ -545,6 +565,14 @@ type Fact_JobWarned struct {
 	JobWarned *JobWarned `protobuf:"bytes,33,opt,name=job_warned,json=jobWarned,oneof"`
 }
 
+type Fact_ResultHeld struct {
+	ResultHeld *ResultHeld `protobuf:"bytes,34,opt,name=result_held,json=resultHeld,oneof"`
+}
+
+type Fact_HeldResultsDropped struct {
+	HeldResultsDropped *HeldResultsDropped `protobuf:"bytes,35,opt,name=held_results_dropped,json=heldResultsDropped,oneof"`
+}
+
 func (*Fact_TermBegan) isFact_Change() {}
 
 func (*Fact_WorkerJoined) isFact_Change() {}
@@ -610,6 +638,10 @@ func (*Fact_ResultsConfirmed) isFact_Change() {}
 func (*Fact_JobRevised) isFact_Change() {}
 
 func (*Fact_JobWarned) isFact_Change() {}
+
+func (*Fact_ResultHeld) isFact_Change() {}
+
+func (*Fact_HeldResultsDropped) isFact_Change() {}
 
 // TermBegan: a leader began its term.
 type TermBegan struct {
@@ -3555,6 +3587,190 @@ func (x *KeysDropped) GetJobs() []uint64 {
 	return nil
 }
 
+// ResultHeld: a job's whole result is sent to a submission that waited for it, so the job no longer waits for a
+// reader. The state keeps this message for a repetition of the submission, even if the job is forgotten.
+type ResultHeld struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	At    int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
+	Job   uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
+	// The job's user, its key or request ID, and the hash of its request.
+	User        string `protobuf:"bytes,3,opt,name=user" json:"user,omitempty"`
+	Key         string `protobuf:"bytes,4,opt,name=key" json:"key,omitempty"`
+	RequestHash uint64 `protobuf:"fixed64,5,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
+	// The frames of the result's outputs, and the number of these outputs.
+	Frames      []byte `protobuf:"bytes,6,opt,name=frames" json:"frames,omitempty"`
+	OutputCount int64  `protobuf:"varint,7,opt,name=output_count,json=outputCount" json:"output_count,omitempty"`
+	// The fields of the job's plan that say how the outputs are joined into a file.
+	Format         millracev1.Format    `protobuf:"varint,8,opt,name=format,enum=millrace.v1.Format" json:"format,omitempty"`
+	HasArrowFrames bool                 `protobuf:"varint,9,opt,name=has_arrow_frames,json=hasArrowFrames" json:"has_arrow_frames,omitempty"`
+	Columns        []*millracev1.Column `protobuf:"bytes,10,rep,name=columns" json:"columns,omitempty"`
+	EmptyResult    []byte               `protobuf:"bytes,11,opt,name=empty_result,json=emptyResult" json:"empty_result,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *ResultHeld) Reset() {
+	*x = ResultHeld{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResultHeld) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResultHeld) ProtoMessage() {}
+
+func (x *ResultHeld) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResultHeld.ProtoReflect.Descriptor instead.
+func (*ResultHeld) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *ResultHeld) GetAt() int64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
+}
+
+func (x *ResultHeld) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
+func (x *ResultHeld) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *ResultHeld) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *ResultHeld) GetRequestHash() uint64 {
+	if x != nil {
+		return x.RequestHash
+	}
+	return 0
+}
+
+func (x *ResultHeld) GetFrames() []byte {
+	if x != nil {
+		return x.Frames
+	}
+	return nil
+}
+
+func (x *ResultHeld) GetOutputCount() int64 {
+	if x != nil {
+		return x.OutputCount
+	}
+	return 0
+}
+
+func (x *ResultHeld) GetFormat() millracev1.Format {
+	if x != nil {
+		return x.Format
+	}
+	return millracev1.Format(0)
+}
+
+func (x *ResultHeld) GetHasArrowFrames() bool {
+	if x != nil {
+		return x.HasArrowFrames
+	}
+	return false
+}
+
+func (x *ResultHeld) GetColumns() []*millracev1.Column {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
+func (x *ResultHeld) GetEmptyResult() []byte {
+	if x != nil {
+		return x.EmptyResult
+	}
+	return nil
+}
+
+// HeldResultsDropped: results are no longer held. Only one field is set.
+type HeldResultsDropped struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// This many of the oldest results have expired.
+	OldestCount uint64 `protobuf:"varint,1,opt,name=oldest_count,json=oldestCount" json:"oldest_count,omitempty"`
+	// This job was removed by a client.
+	Job           uint64 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeldResultsDropped) Reset() {
+	*x = HeldResultsDropped{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeldResultsDropped) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeldResultsDropped) ProtoMessage() {}
+
+func (x *HeldResultsDropped) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeldResultsDropped.ProtoReflect.Descriptor instead.
+func (*HeldResultsDropped) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *HeldResultsDropped) GetOldestCount() uint64 {
+	if x != nil {
+		return x.OldestCount
+	}
+	return 0
+}
+
+func (x *HeldResultsDropped) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
 // HasReadersSet: a job has got its first open reader, or has lost its last one.
 type HasReadersSet struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
@@ -3571,7 +3787,7 @@ type HasReadersSet struct {
 
 func (x *HasReadersSet) Reset() {
 	*x = HasReadersSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3583,7 +3799,7 @@ func (x *HasReadersSet) String() string {
 func (*HasReadersSet) ProtoMessage() {}
 
 func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3596,7 +3812,7 @@ func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HasReadersSet.ProtoReflect.Descriptor instead.
 func (*HasReadersSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{40}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *HasReadersSet) GetAt() int64 {
@@ -3646,7 +3862,7 @@ type ClockSkewSet struct {
 
 func (x *ClockSkewSet) Reset() {
 	*x = ClockSkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3658,7 +3874,7 @@ func (x *ClockSkewSet) String() string {
 func (*ClockSkewSet) ProtoMessage() {}
 
 func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3671,7 +3887,7 @@ func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClockSkewSet.ProtoReflect.Descriptor instead.
 func (*ClockSkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{41}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ClockSkewSet) GetAt() int64 {
@@ -3692,7 +3908,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xc3\x12\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xe0\x13\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -3735,7 +3951,10 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\vjob_revised\x18  \x01(\v2\x1d.millrace.facts.v1.JobRevisedH\x00R\n" +
 	"jobRevised\x12=\n" +
 	"\n" +
-	"job_warned\x18! \x01(\v2\x1c.millrace.facts.v1.JobWarnedH\x00R\tjobWarnedB\b\n" +
+	"job_warned\x18! \x01(\v2\x1c.millrace.facts.v1.JobWarnedH\x00R\tjobWarned\x12@\n" +
+	"\vresult_held\x18\" \x01(\v2\x1d.millrace.facts.v1.ResultHeldH\x00R\n" +
+	"resultHeld\x12Y\n" +
+	"\x14held_results_dropped\x18# \x01(\v2%.millrace.facts.v1.HeldResultsDroppedH\x00R\x12heldResultsDroppedB\b\n" +
 	"\x06change\"?\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x1e\n" +
@@ -3977,7 +4196,24 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\"!\n" +
 	"\vKeysDropped\x12\x12\n" +
-	"\x04jobs\x18\x01 \x03(\x04R\x04jobs\"\xb3\x01\n" +
+	"\x04jobs\x18\x01 \x03(\x04R\x04jobs\"\xdb\x02\n" +
+	"\n" +
+	"ResultHeld\x12\x0e\n" +
+	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
+	"\x03job\x18\x02 \x01(\x04R\x03job\x12\x12\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\x12\x10\n" +
+	"\x03key\x18\x04 \x01(\tR\x03key\x12!\n" +
+	"\frequest_hash\x18\x05 \x01(\x06R\vrequestHash\x12\x16\n" +
+	"\x06frames\x18\x06 \x01(\fR\x06frames\x12!\n" +
+	"\foutput_count\x18\a \x01(\x03R\voutputCount\x12+\n" +
+	"\x06format\x18\b \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12(\n" +
+	"\x10has_arrow_frames\x18\t \x01(\bR\x0ehasArrowFrames\x12-\n" +
+	"\acolumns\x18\n" +
+	" \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12!\n" +
+	"\fempty_result\x18\v \x01(\fR\vemptyResult\"I\n" +
+	"\x12HeldResultsDropped\x12!\n" +
+	"\foldest_count\x18\x01 \x01(\x04R\voldestCount\x12\x10\n" +
+	"\x03job\x18\x02 \x01(\x04R\x03job\"\xb3\x01\n" +
 	"\rHasReadersSet\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12.\n" +
@@ -4000,7 +4236,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                  // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),             // 1: millrace.facts.v1.TermBegan
@@ -4042,28 +4278,32 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*DeadLettersDropped)(nil),    // 37: millrace.facts.v1.DeadLettersDropped
 	(*JobForgotten)(nil),          // 38: millrace.facts.v1.JobForgotten
 	(*KeysDropped)(nil),           // 39: millrace.facts.v1.KeysDropped
-	(*HasReadersSet)(nil),         // 40: millrace.facts.v1.HasReadersSet
-	(*ClockSkewSet)(nil),          // 41: millrace.facts.v1.ClockSkewSet
-	nil,                           // 42: millrace.facts.v1.GroupCordon.LabelsEntry
-	nil,                           // 43: millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	(*durationpb.Duration)(nil),   // 44: google.protobuf.Duration
-	(*millracev1.Limits)(nil),     // 45: millrace.v1.Limits
-	(*workv1.JobIdentity)(nil),    // 46: millrace.work.v1.JobIdentity
-	(*millracev1.StepLimits)(nil), // 47: millrace.v1.StepLimits
-	(*workv1.Needs)(nil),          // 48: millrace.work.v1.Needs
-	(*millracev1.Range)(nil),      // 49: millrace.v1.Range
-	(millracev1.LeaseKind)(0),     // 50: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),         // 51: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),   // 52: millrace.v1.Counters
-	(*millracev1.Failure)(nil),    // 53: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),   // 54: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),           // 55: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),          // 56: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 57: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 58: millrace.work.v1.PostponedRetry
-	(millracev1.JobState)(0),      // 59: millrace.v1.JobState
-	(*workv1.Split)(nil),          // 60: millrace.work.v1.Split
-	(*millracev1.Note)(nil),       // 61: millrace.v1.Note
+	(*ResultHeld)(nil),            // 40: millrace.facts.v1.ResultHeld
+	(*HeldResultsDropped)(nil),    // 41: millrace.facts.v1.HeldResultsDropped
+	(*HasReadersSet)(nil),         // 42: millrace.facts.v1.HasReadersSet
+	(*ClockSkewSet)(nil),          // 43: millrace.facts.v1.ClockSkewSet
+	nil,                           // 44: millrace.facts.v1.GroupCordon.LabelsEntry
+	nil,                           // 45: millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	(*durationpb.Duration)(nil),   // 46: google.protobuf.Duration
+	(*millracev1.Limits)(nil),     // 47: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),    // 48: millrace.work.v1.JobIdentity
+	(*millracev1.StepLimits)(nil), // 49: millrace.v1.StepLimits
+	(*workv1.Needs)(nil),          // 50: millrace.work.v1.Needs
+	(*millracev1.Range)(nil),      // 51: millrace.v1.Range
+	(millracev1.LeaseKind)(0),     // 52: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),         // 53: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),   // 54: millrace.v1.Counters
+	(*millracev1.Failure)(nil),    // 55: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),   // 56: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),           // 57: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),          // 58: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 59: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 60: millrace.work.v1.PostponedRetry
+	(millracev1.JobState)(0),      // 61: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 62: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 63: millrace.v1.Note
+	(millracev1.Format)(0),        // 64: millrace.v1.Format
+	(*millracev1.Column)(nil),     // 65: millrace.v1.Column
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -4086,8 +4326,8 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	33, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
 	7,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
 	35, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	40, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
-	41, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
+	42, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
+	43, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
 	18, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
 	17, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
 	36, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
@@ -4099,70 +4339,74 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	28, // 30: millrace.facts.v1.Fact.results_confirmed:type_name -> millrace.facts.v1.ResultsConfirmed
 	31, // 31: millrace.facts.v1.Fact.job_revised:type_name -> millrace.facts.v1.JobRevised
 	32, // 32: millrace.facts.v1.Fact.job_warned:type_name -> millrace.facts.v1.JobWarned
-	5,  // 33: millrace.facts.v1.CordonSet.groups:type_name -> millrace.facts.v1.GroupCordon
-	42, // 34: millrace.facts.v1.GroupCordon.labels:type_name -> millrace.facts.v1.GroupCordon.LabelsEntry
-	9,  // 35: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
-	44, // 36: millrace.facts.v1.JobSettings.start_after:type_name -> google.protobuf.Duration
-	45, // 37: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
-	10, // 38: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
-	44, // 39: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
-	43, // 40: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	11, // 41: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
-	46, // 42: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
-	45, // 43: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
-	47, // 44: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
-	47, // 45: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	48, // 46: millrace.facts.v1.JobSettings.planned_step_needs:type_name -> millrace.work.v1.Needs
-	44, // 47: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
-	49, // 48: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
-	50, // 49: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	49, // 50: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	51, // 51: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	52, // 52: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	44, // 53: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	53, // 54: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
-	51, // 55: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
-	54, // 56: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
-	55, // 57: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	29, // 58: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
-	56, // 59: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	49, // 60: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	57, // 61: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	53, // 62: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	58, // 63: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	49, // 64: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	56, // 65: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	50, // 66: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	49, // 67: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	49, // 68: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	49, // 69: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
-	49, // 70: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	25, // 71: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
-	51, // 72: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
-	51, // 73: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
-	27, // 74: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
-	56, // 75: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
-	59, // 76: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	30, // 77: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
-	54, // 78: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
-	57, // 79: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
-	53, // 80: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
-	50, // 81: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
-	49, // 82: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
-	60, // 83: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
-	61, // 84: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
-	34, // 85: millrace.facts.v1.JobRevised.revision:type_name -> millrace.facts.v1.JobRevision
-	61, // 86: millrace.facts.v1.JobWarned.warning:type_name -> millrace.v1.Note
-	34, // 87: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
-	9,  // 88: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
-	48, // 89: millrace.facts.v1.JobRevision.step_needs:type_name -> millrace.work.v1.Needs
-	53, // 90: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	54, // 91: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
-	92, // [92:92] is the sub-list for method output_type
-	92, // [92:92] is the sub-list for method input_type
-	92, // [92:92] is the sub-list for extension type_name
-	92, // [92:92] is the sub-list for extension extendee
-	0,  // [0:92] is the sub-list for field type_name
+	40, // 33: millrace.facts.v1.Fact.result_held:type_name -> millrace.facts.v1.ResultHeld
+	41, // 34: millrace.facts.v1.Fact.held_results_dropped:type_name -> millrace.facts.v1.HeldResultsDropped
+	5,  // 35: millrace.facts.v1.CordonSet.groups:type_name -> millrace.facts.v1.GroupCordon
+	44, // 36: millrace.facts.v1.GroupCordon.labels:type_name -> millrace.facts.v1.GroupCordon.LabelsEntry
+	9,  // 37: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
+	46, // 38: millrace.facts.v1.JobSettings.start_after:type_name -> google.protobuf.Duration
+	47, // 39: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
+	10, // 40: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
+	46, // 41: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
+	45, // 42: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	11, // 43: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
+	48, // 44: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
+	47, // 45: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
+	49, // 46: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
+	49, // 47: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
+	50, // 48: millrace.facts.v1.JobSettings.planned_step_needs:type_name -> millrace.work.v1.Needs
+	46, // 49: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
+	51, // 50: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
+	52, // 51: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	51, // 52: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	53, // 53: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	54, // 54: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	46, // 55: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	55, // 56: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
+	53, // 57: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
+	56, // 58: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
+	57, // 59: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	29, // 60: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
+	58, // 61: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	51, // 62: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	59, // 63: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	55, // 64: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	60, // 65: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	51, // 66: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	58, // 67: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	52, // 68: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	51, // 69: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	51, // 70: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	51, // 71: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
+	51, // 72: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	25, // 73: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
+	53, // 74: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
+	53, // 75: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
+	27, // 76: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	58, // 77: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
+	61, // 78: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	30, // 79: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
+	56, // 80: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
+	59, // 81: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
+	55, // 82: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
+	52, // 83: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
+	51, // 84: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
+	62, // 85: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
+	63, // 86: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
+	34, // 87: millrace.facts.v1.JobRevised.revision:type_name -> millrace.facts.v1.JobRevision
+	63, // 88: millrace.facts.v1.JobWarned.warning:type_name -> millrace.v1.Note
+	34, // 89: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
+	9,  // 90: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
+	50, // 91: millrace.facts.v1.JobRevision.step_needs:type_name -> millrace.work.v1.Needs
+	55, // 92: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	56, // 93: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
+	64, // 94: millrace.facts.v1.ResultHeld.format:type_name -> millrace.v1.Format
+	65, // 95: millrace.facts.v1.ResultHeld.columns:type_name -> millrace.v1.Column
+	96, // [96:96] is the sub-list for method output_type
+	96, // [96:96] is the sub-list for method input_type
+	96, // [96:96] is the sub-list for extension type_name
+	96, // [96:96] is the sub-list for extension extendee
+	0,  // [0:96] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -4204,6 +4448,8 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_ResultsConfirmed)(nil),
 		(*Fact_JobRevised)(nil),
 		(*Fact_JobWarned)(nil),
+		(*Fact_ResultHeld)(nil),
+		(*Fact_HeldResultsDropped)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -4211,7 +4457,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   44,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -48,6 +48,7 @@ type Snapshot struct {
 	CommittedOffsets    []*CommittedOffsets    `protobuf:"bytes,14,rep,name=committed_offsets,json=committedOffsets" json:"committed_offsets,omitempty"`
 	HeardWorkers        int64                  `protobuf:"varint,15,opt,name=heard_workers,json=heardWorkers" json:"heard_workers,omitempty"`
 	JobIdRanges         []*JobIDRange          `protobuf:"bytes,30,rep,name=job_id_ranges,json=jobIdRanges" json:"job_id_ranges,omitempty"`
+	HeldResults         []*ResultHeld          `protobuf:"bytes,31,rep,name=held_results,json=heldResults" json:"held_results,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -197,6 +198,13 @@ func (x *Snapshot) GetHeardWorkers() int64 {
 func (x *Snapshot) GetJobIdRanges() []*JobIDRange {
 	if x != nil {
 		return x.JobIdRanges
+	}
+	return nil
+}
+
+func (x *Snapshot) GetHeldResults() []*ResultHeld {
+	if x != nil {
+		return x.HeldResults
 	}
 	return nil
 }
@@ -1676,7 +1684,7 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xd0\x06\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x92\a\n" +
 	"\bSnapshot\x12\x1d\n" +
 	"\n" +
 	"fact_count\x18\x01 \x01(\x04R\tfactCount\x12?\n" +
@@ -1698,7 +1706,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\rlacks_workers\x18\r \x01(\bR\flacksWorkers\x12P\n" +
 	"\x11committed_offsets\x18\x0e \x03(\v2#.millrace.facts.v1.CommittedOffsetsR\x10committedOffsets\x12#\n" +
 	"\rheard_workers\x18\x0f \x01(\x03R\fheardWorkers\x12A\n" +
-	"\rjob_id_ranges\x18\x1e \x03(\v2\x1d.millrace.facts.v1.JobIDRangeR\vjobIdRanges\"=\n" +
+	"\rjob_id_ranges\x18\x1e \x03(\v2\x1d.millrace.facts.v1.JobIDRangeR\vjobIdRanges\x12@\n" +
+	"\fheld_results\x18\x1f \x03(\v2\x1d.millrace.facts.v1.ResultHeldR\vheldResults\"=\n" +
 	"\n" +
 	"JobIDRange\x12\x1b\n" +
 	"\tfirst_job\x18\x01 \x01(\x04R\bfirstJob\x12\x12\n" +
@@ -1882,23 +1891,24 @@ var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*FailedRange)(nil),           // 12: millrace.facts.v1.FailedRange
 	(*GroupCordon)(nil),           // 13: millrace.facts.v1.GroupCordon
 	(*CommittedOffsets)(nil),      // 14: millrace.facts.v1.CommittedOffsets
-	(*workv1.JobIdentity)(nil),    // 15: millrace.work.v1.JobIdentity
-	(*JobSettings)(nil),           // 16: millrace.facts.v1.JobSettings
-	(millracev1.JobState)(0),      // 17: millrace.v1.JobState
-	(*JobFailure)(nil),            // 18: millrace.facts.v1.JobFailure
-	(*workv1.Plan)(nil),           // 19: millrace.work.v1.Plan
-	(*millracev1.SlotTime)(nil),   // 20: millrace.v1.SlotTime
-	(*millracev1.Note)(nil),       // 21: millrace.v1.Note
-	(*millracev1.Failure)(nil),    // 22: millrace.v1.Failure
-	(*workv1.LakeSnapshot)(nil),   // 23: millrace.work.v1.LakeSnapshot
-	(*workv1.Commit)(nil),         // 24: millrace.work.v1.Commit
-	(*Producer)(nil),              // 25: millrace.facts.v1.Producer
-	(*millracev1.Counters)(nil),   // 26: millrace.v1.Counters
-	(*RangeStarted)(nil),          // 27: millrace.facts.v1.RangeStarted
-	(*workv1.Output)(nil),         // 28: millrace.work.v1.Output
-	(*workv1.Fence)(nil),          // 29: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 30: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 31: millrace.work.v1.PostponedRetry
+	(*ResultHeld)(nil),            // 15: millrace.facts.v1.ResultHeld
+	(*workv1.JobIdentity)(nil),    // 16: millrace.work.v1.JobIdentity
+	(*JobSettings)(nil),           // 17: millrace.facts.v1.JobSettings
+	(millracev1.JobState)(0),      // 18: millrace.v1.JobState
+	(*JobFailure)(nil),            // 19: millrace.facts.v1.JobFailure
+	(*workv1.Plan)(nil),           // 20: millrace.work.v1.Plan
+	(*millracev1.SlotTime)(nil),   // 21: millrace.v1.SlotTime
+	(*millracev1.Note)(nil),       // 22: millrace.v1.Note
+	(*millracev1.Failure)(nil),    // 23: millrace.v1.Failure
+	(*workv1.LakeSnapshot)(nil),   // 24: millrace.work.v1.LakeSnapshot
+	(*workv1.Commit)(nil),         // 25: millrace.work.v1.Commit
+	(*Producer)(nil),              // 26: millrace.facts.v1.Producer
+	(*millracev1.Counters)(nil),   // 27: millrace.v1.Counters
+	(*RangeStarted)(nil),          // 28: millrace.facts.v1.RangeStarted
+	(*workv1.Output)(nil),         // 29: millrace.work.v1.Output
+	(*workv1.Fence)(nil),          // 30: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 31: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 32: millrace.work.v1.PostponedRetry
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	2,  // 0: millrace.facts.v1.Snapshot.leader_terms:type_name -> millrace.facts.v1.TermStart
@@ -1908,49 +1918,50 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	4,  // 4: millrace.facts.v1.Snapshot.worker_certificates:type_name -> millrace.facts.v1.WorkerCertificate
 	14, // 5: millrace.facts.v1.Snapshot.committed_offsets:type_name -> millrace.facts.v1.CommittedOffsets
 	1,  // 6: millrace.facts.v1.Snapshot.job_id_ranges:type_name -> millrace.facts.v1.JobIDRange
-	15, // 7: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
-	16, // 8: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
-	17, // 9: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
-	8,  // 10: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	18, // 11: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
-	19, // 12: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
-	10, // 13: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
-	20, // 14: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
-	21, // 15: millrace.facts.v1.Job.warnings:type_name -> millrace.v1.Note
-	22, // 16: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
-	22, // 17: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
-	10, // 18: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
-	22, // 19: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	23, // 20: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	9,  // 21: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
-	24, // 22: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
-	9,  // 23: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
-	6,  // 24: millrace.facts.v1.Job.stream_input:type_name -> millrace.facts.v1.StreamQueue
-	25, // 25: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
-	6,  // 26: millrace.facts.v1.Job.stream_results:type_name -> millrace.facts.v1.StreamQueue
-	11, // 27: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
-	7,  // 28: millrace.facts.v1.StreamQueue.producer_ranges:type_name -> millrace.facts.v1.ProducerRange
-	19, // 29: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
-	10, // 30: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
-	22, // 31: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
-	8,  // 32: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	11, // 33: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
-	12, // 34: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	26, // 35: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
-	26, // 36: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
-	10, // 37: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
-	27, // 38: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
-	11, // 39: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
-	28, // 40: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	29, // 41: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
-	30, // 42: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	22, // 43: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	31, // 44: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	45, // [45:45] is the sub-list for method output_type
-	45, // [45:45] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	15, // 7: millrace.facts.v1.Snapshot.held_results:type_name -> millrace.facts.v1.ResultHeld
+	16, // 8: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
+	17, // 9: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
+	18, // 10: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
+	8,  // 11: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	19, // 12: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
+	20, // 13: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
+	10, // 14: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
+	21, // 15: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
+	22, // 16: millrace.facts.v1.Job.warnings:type_name -> millrace.v1.Note
+	23, // 17: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
+	23, // 18: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
+	10, // 19: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
+	23, // 20: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	24, // 21: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	9,  // 22: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
+	25, // 23: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
+	9,  // 24: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
+	6,  // 25: millrace.facts.v1.Job.stream_input:type_name -> millrace.facts.v1.StreamQueue
+	26, // 26: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
+	6,  // 27: millrace.facts.v1.Job.stream_results:type_name -> millrace.facts.v1.StreamQueue
+	11, // 28: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
+	7,  // 29: millrace.facts.v1.StreamQueue.producer_ranges:type_name -> millrace.facts.v1.ProducerRange
+	20, // 30: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
+	10, // 31: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
+	23, // 32: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
+	8,  // 33: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	11, // 34: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
+	12, // 35: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
+	27, // 36: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
+	27, // 37: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
+	10, // 38: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
+	28, // 39: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
+	11, // 40: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
+	29, // 41: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	30, // 42: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
+	31, // 43: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	23, // 44: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	32, // 45: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	46, // [46:46] is the sub-list for method output_type
+	46, // [46:46] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }

@@ -13,23 +13,24 @@ import (
 // Client submits and watches jobs. Every error that it returns is an *Error. It is safe for
 // concurrent use.
 type Client struct {
-	jobService     pb.JobServiceClient
-	fleetService   pb.FleetServiceClient
-	conn           grpc.ClientConnInterface
-	leaderConn     *leaderConn // nil if the caller owns conn
-	outageReporter *outageReporter
+	jobService   pb.JobServiceClient
+	fleetService pb.FleetServiceClient
+	conn         grpc.ClientConnInterface
+	retrier
 	// allowsStaleReads is true if the leader may answer from memory. See AllowStale.
 	allowsStaleReads bool
 }
 
-// NewClient returns a client that uses conn. The caller closes conn.
+// NewClient returns a client that uses conn. The caller closes conn. The client repeats a call while the coordinator is
+// busy, but only a client from [Dial] follows a failover.
 func NewClient(conn grpc.ClientConnInterface) *Client {
-	return &Client{
-		jobService:     pb.NewJobServiceClient(conn),
-		fleetService:   pb.NewFleetServiceClient(conn),
-		conn:           conn,
-		outageReporter: &outageReporter{},
-	}
+	r := retrier{outageReporter: &outageReporter{}}
+	return newClient(callerOwnedConn{conn, r}, r)
+}
+
+// newClient returns a client for a connection that retries its unary calls with r.
+func newClient(conn grpc.ClientConnInterface, r retrier) *Client {
+	return &Client{jobService: pb.NewJobServiceClient(conn), fleetService: pb.NewFleetServiceClient(conn), conn: conn, retrier: r}
 }
 
 // Conn returns the client's connection, for calls that have no method here.

@@ -69,11 +69,8 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	client := NewClient(leader)
-	client.leaderConn = leader
-	client.outageReporter = leader.outageReporter
-	client.outageReporter.onOutage = onWait
-	return client, nil
+	leader.outageReporter.onOutage = onWait
+	return newClient(leader, retrier{leader, leader.outageReporter}), nil
 }
 
 // DialOption is an option of [Dial]. A later option overrides an earlier one.

@@ -47,7 +47,7 @@ func (c *Client) ScalePool(ctx context.Context, request *pb.ScalePoolRequest) (*
 	name, want := response.GetPool().GetName(), response.GetPool().GetRequested()
 	var retry backoff
 	for deadline := time.Now().Add(DefaultRetryTimeout); time.Now().Before(deadline); {
-		if !retry.wait(ctx) {
+		if !retry.wait(ctx, nil) {
 			return nil, toClientError(context.Cause(ctx))
 		}
 		pool, err := c.fetchPool(ctx, name)

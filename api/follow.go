@@ -58,8 +58,6 @@ func (c *Client) Follow(ctx context.Context, id string, token []byte, options ..
 // ConfirmUpTo deletes a stream's results up to and including the commit with the given token. Call it once you have
 // saved them. It is safe to repeat, and waits during an outage until ctx ends.
 func (c *Client) ConfirmUpTo(ctx context.Context, id string, token []byte) error {
-	return c.callUntilAdmitted(ctx, func(ctx context.Context) error {
-		_, err := c.jobService.ConfirmResult(ctx, &pb.ConfirmResultRequest{Id: id, ResumeToken: token})
-		return err
-	})
+	_, err := c.jobService.ConfirmResult(WithRetryTimeout(ctx, RetryForever), &pb.ConfirmResultRequest{Id: id, ResumeToken: token})
+	return toClientError(err)
 }

@@ -224,7 +224,7 @@ func (l *leaderConn) hasEveryAddressFailedSince(t time.Time) bool {
 // Invoke makes a unary call, and retries it. Every call of the API can be repeated: a submission is deduplicated by its
 // key or request ID.
 func (l *leaderConn) Invoke(ctx context.Context, method string, in, out any, options ...grpc.CallOption) error {
-	return l.retryCall(ctx, method, func() (sent bool, err error) {
+	return retrier{l, l.outageReporter}.retryCall(ctx, method, func() (sent bool, err error) {
 		conn, err := l.acquireConn(ctx)
 		if err != nil {
 			return false, err

@@ -67,24 +67,10 @@ func (p *Producer) EndInput(ctx context.Context) error {
 func (p *Producer) call(ctx context.Context, request *pb.AppendRequest) error {
 	request.Id = p.job
 	request.Producer = p.name
-	return p.client.callUntilAdmitted(ctx, func(ctx context.Context) error {
-		response, err := p.client.jobService.Append(ctx, request)
-		if err == nil {
-			p.position = response.GetPosition()
-		}
-		return err
-	})
-}
-
-// callUntilAdmitted makes a call that is safe to repeat. It waits for as long as the coordinator is away or has no room.
-func (c *Client) callUntilAdmitted(ctx context.Context, call func(context.Context) error) error {
-	var retry backoff
-	var refusals failureStreak
-	for {
-		err := call(WithRetryTimeout(ctx, RetryForever))
-		if CodeOf(err) != Full || !retry.wait(ctx) {
-			return toClientError(err)
-		}
-		c.outageReporter.recordFailure(&refusals, err)
+	response, err := p.client.jobService.Append(WithRetryTimeout(ctx, RetryForever), request)
+	if err != nil {
+		return toClientError(err)
 	}
+	p.position = response.GetPosition()
+	return nil
 }

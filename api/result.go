@@ -14,8 +14,8 @@ import (
 )
 
 // Result streams a job's result in source order, as one file. It can be read only once, and is not safe for
-// concurrent use. If the connection breaks, Result reconnects and resumes until its context ends. If the job was
-// retried meanwhile, Result ends with an error of code Conflict.
+// concurrent use. If the connection breaks or the coordinator is busy, Result resumes until its context ends. If the
+// job was retried meanwhile, Result ends with an error of code Conflict.
 type Result struct {
 	client *Client
 	ctx    context.Context
@@ -127,7 +127,7 @@ func (r *Result) prepareReconnect(cause error) error {
 	if !r.client.canReopenStream(cause, hasReceivedData, r.startedAt) {
 		return toClientError(cause)
 	}
-	if !r.reconnectBackoff.wait(r.ctx) {
+	if !r.reconnectBackoff.wait(r.ctx, cause) {
 		return toClientError(cause)
 	}
 

@@ -3,8 +3,11 @@ package api
 import (
 	"context"
 	"math"
+	"math/rand/v2"
 	"strings"
 	"time"
+
+	"google.golang.org/grpc"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/doubling"
@@ -12,14 +15,16 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// This file decides how long a call is retried. After each failure, leaderConn has already switched to the most
-// promising coordinator, so retryCall only has to wait for the backoff and try again.
+// This file decides which calls are retried, and for how long. Unary calls, streams and uploads all follow the rule of
+// isRetryable. After each failure, leaderConn has already switched to the most promising coordinator, so retryCall only
+// has to wait for the backoff and try again.
 //
 // A call is "in doubt" if a failed attempt may still take effect, for example because the coordinator logged a
 // submission but its response was lost. If the client gives up on such a call, the error warns the user.
 
 const (
-	// DefaultRetryTimeout is how long a call is repeated during an outage, unless you use [WithRetryTimeout].
+	// DefaultRetryTimeout is how long a call is repeated while the coordinator is unavailable or busy, unless you use
+	// [WithRetryTimeout].
 	DefaultRetryTimeout = 30 * time.Second
 	// RetryForever makes a call wait until the outage or its context ends, and report the wait to the [OnWait]
 	// callback.
@@ -29,8 +34,9 @@ const (
 type retryTimeoutKey struct{}
 
 // WithRetryTimeout returns a context in which calls such as Submit and Get are repeated for up to d while the
-// coordinator or its store is unavailable. If no coordinator has ever answered the client, a call still fails at once.
-// Watch, Result and Upload ignore d, because they always reconnect until their context ends.
+// coordinator or its store is unavailable, or while the coordinator asks the client to try again in a moment. If no
+// coordinator has ever answered the client, a call still fails at once. Run, Watch, Result and Upload ignore d, because
+// they always continue until their context ends.
 func WithRetryTimeout(ctx context.Context, d time.Duration) context.Context {
 	return context.WithValue(ctx, retryTimeoutKey{}, d)
 }
@@ -51,9 +57,28 @@ var methodStartsJob = map[string]bool{
 	pb.JobService_ResumeJob_FullMethodName:      true,
 }
 
+// retrier repeats the failed calls of one client.
+type retrier struct {
+	leaderConn     *leaderConn // nil if the caller owns the connection, and therefore handles failovers itself
+	outageReporter *outageReporter
+}
+
+// callerOwnedConn is the connection that was passed to NewClient, with retries for its unary calls.
+type callerOwnedConn struct {
+	grpc.ClientConnInterface
+	retrier retrier
+}
+
+// Invoke makes a unary call, and retries it.
+func (c callerOwnedConn) Invoke(ctx context.Context, method string, in, out any, options ...grpc.CallOption) error {
+	return c.retrier.retryCall(ctx, method, func() (sent bool, err error) {
+		return false, c.ClientConnInterface.Invoke(ctx, method, in, out, options...)
+	})
+}
+
 // retryCall repeats a call until it succeeds, fails permanently or reaches its retry timeout. The function try makes
 // one attempt, and reports whether its request was sent to a server.
-func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (sent bool, err error)) error {
+func (r retrier) retryCall(ctx context.Context, method string, try func() (sent bool, err error)) error {
 	startedAt := time.Now()
 	timeout := retryTimeout(ctx)
 	var retry backoff
@@ -73,8 +98,8 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 
 		// An error that persists although the leader can write its log is not an outage, so waiting won't help.
 		isRejection := failure.Code == Unavailable && failure.Answered
-		if timeout == RetryForever && isRejection {
-			if probeErr := l.checkLeaderCanWriteLog(ctx); probeErr == nil {
+		if timeout == RetryForever && isRejection && r.leaderConn != nil {
+			if probeErr := r.leaderConn.checkLeaderCanWriteLog(ctx); probeErr == nil {
 				rejections.recordFailure()
 			}
 		}
@@ -85,15 +110,15 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 			finalErr = &failure
 		}
 		hasExpired := time.Since(startedAt) >= timeout || rejections.hasLasted(persistentFailureTimeout)
-		if hasExpired || !l.isRetryable(err, startedAt) {
+		if hasExpired || !r.isRetryable(err, startedAt) {
 			return finalErr
 		}
 
-		if !retry.wait(ctx) {
+		if !retry.wait(ctx, err) {
 			return finalErr
 		}
 		if timeout == RetryForever {
-			l.outageReporter.recordFailure(&failures, err)
+			r.outageReporter.recordFailure(&failures, err)
 		}
 	}
 }
@@ -107,17 +132,24 @@ func (l *leaderConn) checkLeaderCanWriteLog(ctx context.Context) error {
 	return err
 }
 
-// isRetryable reports whether a retry could succeed. Once a coordinator has answered, an outage is assumed to be
-// temporary. Until then, a call is retried until each address has failed since the call started. Counting attempts would
-// not do, because a nearby proxy can win several races while a distant leader is still connecting.
+// isRetryable reports whether a retry could succeed. That is always so if the coordinator has asked for one, whereas a
+// limit that needs the user's action, such as a full store, is final.
+//
+// Once a coordinator has answered, an outage is assumed to be temporary. Until then, a call is retried until each
+// address has failed since the call started. Counting attempts would not do, because a nearby proxy can win several
+// races while a distant leader is still connecting.
 //
 // A call is also retried if its connection broke after the TLS handshake. When a client is banned, the server
 // closes its connections without giving a reason, and only the next handshake reports the ban.
-func (l *leaderConn) isRetryable(err error, startedAt time.Time) bool {
-	switch CodeOf(err) {
-	case NotLeader:
+func (r retrier) isRetryable(err error, startedAt time.Time) bool {
+	switch e, l := AsError(err), r.leaderConn; {
+	case e.Code == Full:
+		return e.RetryAfter > 0
+	case l == nil:
+		return false
+	case e.Code == NotLeader:
 		return true
-	case Unavailable:
+	case e.Code == Unavailable:
 		return l.hasReachedCoordinator.Load() || l.tlsHandshakeSeen.Load() || !l.hasEveryAddressFailedSince(startedAt)
 	}
 	return false
@@ -125,11 +157,11 @@ func (l *leaderConn) isRetryable(err error, startedAt time.Time) bool {
 
 // canReopenStream reports whether a stream that has failed with err is worth reopening. The argument hasReceivedData
 // says whether this stream or an earlier attempt has delivered data, which shows that the outage is temporary.
-func (c *Client) canReopenStream(err error, hasReceivedData bool, startedAt time.Time) bool {
+func (r retrier) canReopenStream(err error, hasReceivedData bool, startedAt time.Time) bool {
 	if hasReceivedData && CodeOf(err) == Unavailable {
 		return true
 	}
-	return c.leaderConn != nil && c.leaderConn.isRetryable(err, startedAt)
+	return r.isRetryable(err, startedAt)
 }
 
 // minRetryDelay and maxRetryDelay are the shortest and the longest pause between retries.
@@ -138,8 +170,13 @@ const minRetryDelay, maxRetryDelay = 50 * time.Millisecond, 500 * time.Milliseco
 // backoff counts failed attempts and waits between them.
 type backoff struct{ failedAttempts int }
 
-// wait sleeps before the next attempt. It returns false if ctx ends first.
-func (b *backoff) wait(ctx context.Context) bool {
+// wait sleeps after an attempt, whose error may be nil. It returns false if ctx ends first. If the coordinator is busy,
+// the pause is at least as long as it has asked for, and has jitter, so that the refused calls don't return together.
+func (b *backoff) wait(ctx context.Context, cause error) bool {
+	delay := doubling.Delay(minRetryDelay, maxRetryDelay, b.failedAttempts)
+	if e := AsError(cause); e != nil && e.RetryAfter > 0 {
+		delay = max(e.RetryAfter, delay) + rand.N(delay)
+	}
 	b.failedAttempts++
-	return sleep.For(ctx, doubling.Delay(minRetryDelay, maxRetryDelay, b.failedAttempts-1)) == nil
+	return sleep.For(ctx, delay) == nil
 }

@@ -17,20 +17,12 @@ import (
 // broken stream, which then starts from its beginning, so each iterator must deal with repeated messages. Watch can
 // repeat a state harmlessly, Logs skips pages by name, and DeadLetters skips records by count.
 
-const (
-	// maxWatchRetriesWhenFull is how many times a watch is retried after an error of code Full. The coordinator can
-	// briefly reach its limit when many watches start together, for example after a failover.
-	maxWatchRetriesWhenFull = 6
-	noRetriesWhenFull       = 0
-)
-
 // consumeStream opens a stream and calls onMessage for each message, until onMessage returns false or the stream
-// ends. It reopens the stream if the connection breaks. It also reopens the stream after an error of code Full, at
-// most maxRetriesWhenFull times in a row. The retry timeout of ctx applies until the first message arrives.
+// ends. It reopens the stream if the connection breaks or the coordinator is busy. The retry timeout of ctx applies
+// until the first message arrives.
 func consumeStream[M any](
 	ctx context.Context,
 	c *Client,
-	maxRetriesWhenFull int,
 	open func(context.Context) (grpc.ServerStreamingClient[M], error),
 	onMessage func(*M) bool,
 ) error {
@@ -66,18 +58,12 @@ func consumeStream[M any](
 		if err == nil || errors.Is(err, io.EOF) {
 			return nil
 		}
-		if CodeOf(err) == Full && retry.failedAttempts < maxRetriesWhenFull {
-			if !retry.wait(ctx) {
-				return toClientError(err)
-			}
-			continue
-		}
 
 		timedOut := !hasReceivedData && time.Since(startedAt) >= retryTimeout(ctx)
 		if timedOut || !c.canReopenStream(err, hasReceivedData, startedAt) {
 			return toClientError(err)
 		}
-		if !retry.wait(ctx) {
+		if !retry.wait(ctx, err) {
 			return toClientError(err)
 		}
 		c.outageReporter.recordStreamFailure(&failures, err)
@@ -108,7 +94,7 @@ func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error]
 		open := func(ctx context.Context) (pb.JobService_WatchJobClient, error) {
 			return c.jobService.WatchJob(ctx, &pb.WatchJobRequest{Id: id})
 		}
-		err := consumeStream(ctx, c, maxWatchRetriesWhenFull, open, func(m *pb.WatchJobResponse) bool {
+		err := consumeStream(ctx, c, open, func(m *pb.WatchJobResponse) bool {
 			wantsMore := yield(m.GetJob(), nil)
 			expectsMore = wantsMore && !Ended(m.GetJob().GetState())
 			return expectsMore
@@ -133,7 +119,7 @@ func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb
 		}
 
 		seenPages := map[string]bool{}
-		err := consumeStream(ctx, c, noRetriesWhenFull, open, func(m *pb.ReadLogsResponse) bool {
+		err := consumeStream(ctx, c, open, func(m *pb.ReadLogsResponse) bool {
 			if seenPages[m.GetName()] {
 				return true
 			}
@@ -159,7 +145,7 @@ func (c *Client) DeadLetters(ctx context.Context, id string) iter.Seq2[*pb.DeadL
 			return c.jobService.ReadDeadLetters(ctx, request)
 		}
 
-		err := consumeStream(ctx, c, noRetriesWhenFull, open, func(m *pb.ReadDeadLettersResponse) bool {
+		err := consumeStream(ctx, c, open, func(m *pb.ReadDeadLettersResponse) bool {
 			// Skipping by count is correct only if a reopened stream reads the same version.
 			request = &pb.ReadDeadLettersRequest{Id: id, Version: &m.Version, AllowStale: c.allowsStaleReads}
 			for _, deadLetter := range m.GetLetters() {

@@ -106,12 +106,9 @@ func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) 
 	if err != nil {
 		return nil, errorf(Invalid, "encode the job: %v", err)
 	}
-	if c.leaderConn == nil {
-		return c.sendSubmissionChunks(ctx, encoded)
-	}
 
 	var response *pb.SubmitJobResponse
-	err = c.leaderConn.retryCall(ctx, pb.JobService_SubmitLargeJob_FullMethodName, func() (sent bool, err error) {
+	err = c.retryCall(ctx, pb.JobService_SubmitLargeJob_FullMethodName, func() (sent bool, err error) {
 		var server peer.Peer
 		response, err = c.sendSubmissionChunks(ctx, encoded, grpc.Peer(&server))
 		return server.Addr != nil, err

@@ -201,7 +201,7 @@ func (u *fileUpload) sendWithRetries(ctx context.Context, content io.ReadSeeker)
 		if !u.client.canReopenStream(err, false /* hasReceivedData */, startedAt) {
 			return err
 		}
-		if !retry.wait(ctx) {
+		if !retry.wait(ctx, err) {
 			return err
 		}
 

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
@@ -163,6 +164,12 @@ const (
 	// call.
 	grpcStreamWorkers = 16
 )
+
+// CredentialsOption returns the option that gives this coordinator's gRPC server its credentials. It must follow
+// ServerOptions.
+func (c *Coordinator) CredentialsOption(creds credentials.TransportCredentials) grpc.ServerOption {
+	return grpc.Creds(c.admissionGate.MeterCredentials(creds))
+}
 
 // ServerOptions returns the options that this coordinator's gRPC server needs: admission control,
 // message sizes, windows and keepalive.

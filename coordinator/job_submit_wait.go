@@ -46,7 +46,7 @@ type submissionAnswer struct {
 
 // SubmitJob adds a job. It replies once the job is durable or, if the request asks for that, once the job has ended.
 func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
-	if !canWaitForJob(r) || !admission.PrepareToWait(ctx) {
+	if !canWaitForJob(r) || !admission.MayWaitForJob(ctx) {
 		return s.submitJob(ctx, r, nil)
 	}
 	l, err := s.c.requireLeader(ctx)

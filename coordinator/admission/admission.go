@@ -34,8 +34,8 @@ const (
 	// openCallBytes is the memory charged for each open call. It equals the stream's flow-control window, because the
 	// client may fill that window.
 	openCallBytes = 256 << 10
-	// watchCallBytes is charged for a call that waits for a job, once the client has closed its side of the stream. It
-	// covers the headers, the request and two goroutines.
+	// watchCallBytes is charged instead for a call that waits for a job (see open_calls.go). It covers the headers, the
+	// request and two goroutines.
 	watchCallBytes = 48 << 10
 	// guaranteedMessageBytes is the memory for large responses that each caller is guaranteed, even if the budget is
 	// used up.
@@ -49,18 +49,23 @@ const OutOfMemoryMessage = "the coordinator has no memory left for this (--max-m
 type Gate struct {
 	logger                 *slog.Logger
 	openCallMemory         *Budget // bytes of open calls
+	unreadRequestMemory    *Budget // bytes that may lie unread in the windows of calls that are charged only watchCallBytes
 	requestReadPermits     *Budget // permits to read one request each
 	largeMessageMemory     *Budget // bytes of large submissions and responses
 	largeUploadChunkMemory *Budget // bytes of the large chunks that workers upload
+
+	metersByLocalAddr sync.Map // maps the net.Addr of each metered connection to its *connMeter
 }
 
 // New returns a gate. Open calls and large messages each get a budget of the given number of bytes. Requests that
-// are being received get half as much, and so do the large chunks of workers' uploads. Each caller is also guaranteed a
-// few permits to read requests, and some memory for large messages, so that a few callers can't lock out the others.
+// are being received get half as much, and so do the large chunks of workers' uploads. The unread requests of calls that
+// wait for jobs get an eighth. Each caller is also guaranteed a few permits to read requests, and some memory for large
+// messages, so that a few callers can't lock out the others.
 func New(logger *slog.Logger, maxMemoryBytes int64) *Gate {
 	g := &Gate{
 		logger:                 logger,
 		openCallMemory:         NewBudget(maxMemoryBytes, "too many calls are open"),
+		unreadRequestMemory:    NewBudget(maxMemoryBytes/8, OutOfMemoryMessage),
 		requestReadPermits:     NewBudget(max(maxMemoryBytes/2/readPermitBytes, guaranteedReadPermits), "too many requests are being read"),
 		largeMessageMemory:     NewBudget(maxMemoryBytes, OutOfMemoryMessage),
 		largeUploadChunkMemory: NewBudget(maxMemoryBytes/2, OutOfMemoryMessage),
@@ -71,12 +76,13 @@ func New(logger *slog.Logger, maxMemoryBytes int64) *Gate {
 }
 
 // ServerOptions returns gRPC server options that check each call before its request is read. The server that is passed
-// to NewRegistrar must be created with them.
+// to NewRegistrar must be created with them. If the server has credentials, pass them through MeterCredentials.
 func (g *Gate) ServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(rawproto.Codec()),
 		grpc.MaxRecvMsgSize(readPermitBytes),
 		grpc.StatsHandler(statsHandler{}),
+		grpc.Creds(g.MeterCredentials(nil)),
 		grpc.InTapHandle(g.admitCallAtHeaders),
 	}
 }
@@ -101,45 +107,29 @@ func (g *Gate) admitCall(ctx context.Context, method string) (context.Context, e
 		return ctx, err
 	}
 
-	c := &admittedCall{caller: CallerName(ctx)}
-	if !isClusterInternalMethod(method) {
-		if !g.openCallMemory.TryAcquire(c.caller, openCallBytes) {
-			return ctx, g.openCallMemory.ExhaustedError()
-		}
-		// The charge is released in two parts, because a call that waits for a job returns the larger part early.
-		c.releaseReceiveWindow = sync.OnceFunc(func() { g.openCallMemory.Release(c.caller, openCallBytes-watchCallBytes) })
-		context.AfterFunc(ctx, func() {
-			c.releaseReceiveWindow()
-			g.openCallMemory.Release(c.caller, watchCallBytes)
-		})
+	c := &admittedCall{caller: CallerName(ctx), mayWaitForJob: methodMayWaitForJob[method]}
+	ctx = context.WithValue(ctx, admittedCallKey{}, c)
+	if isClusterInternalMethod(method) {
+		return ctx, nil
 	}
-	return context.WithValue(ctx, admittedCallKey{}, c), nil
+	return ctx, g.chargeOpenCall(ctx, c)
 }
 
 // admittedCall is the state of an admitted call. It is stored in the call's context under admittedCallKey.
 type admittedCall struct {
 	caller       string
 	isCompressed bool // the client has asked for compression
-	// releaseReceiveWindow lowers the call's memory charge from openCallBytes to watchCallBytes. It is nil for methods
-	// that only workers and coordinators may call.
-	releaseReceiveWindow func()
-	provenTerm           atomic.Uint64 // see ProvenTerm
-	requestBytes         int64         // the memory of the latest request
+	// mayWaitForJob depends only on the method until the request has been read, and then on the request too.
+	mayWaitForJob bool
+	charge        *callCharge   // nil for methods that only workers and coordinators may call
+	provenTerm    atomic.Uint64 // see ProvenTerm
 }
 
-// PrepareToWait reports whether a unary call may wait for a job. A call with a large request may not, because it holds
-// a read permit, which its caller's other calls need. If the request is small, PrepareToWait also lowers the call's
-// memory charge to watchCallBytes. The stream's window stays empty, because gRPC has read a unary call's stream to its
-// end before it starts the handler.
-func PrepareToWait(ctx context.Context) bool {
+// MayWaitForJob reports whether ctx belongs to a call that may wait for a job. A submission with a large request may
+// not, because it keeps a read permit, which its caller's other calls need.
+func MayWaitForJob(ctx context.Context) bool {
 	call, ok := ctx.Value(admittedCallKey{}).(*admittedCall)
-	if !ok {
-		return true
-	}
-	if call.requestBytes <= maxWaitingSubmissionBytes {
-		call.releaseReceiveWindow()
-	}
-	return call.requestBytes <= maxSmallMessageBytes
+	return ok && call.mayWaitForJob
 }
 
 // ProvenTerm returns the variable in which a call's handler records the term for which it has proved that its

@@ -1,8 +1,10 @@
 package admission
 
 import (
+	"container/list"
 	"context"
-	"math"
+	"errors"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,7 +19,7 @@ const (
 	acquireTimeout = 10 * time.Second
 	// stallTimeout is how long AcquireUnlessStalled waits while none of the caller's other calls makes room.
 	stallTimeout = time.Minute
-	// maxWaitersPerCaller is how many requests of one caller may wait at a time.
+	// maxWaitersPerCaller is how many requests of one caller may wait at a time, apart from calls that wait for a job.
 	maxWaitersPerCaller = 1_000
 )
 
@@ -31,16 +33,26 @@ type Budget struct {
 	mu           sync.Mutex
 	totalUsed    int64 // the total amount that all callers have taken
 	usedByCaller map[string]int64
-	waiters      []*budgetWaiter // oldest first
+	// waiters has a queue for each caller that waits, in the order in which the callers get their next turn. With separate
+	// queues, a release doesn't visit each of the thousands of calls that one caller may have waiting after a failover.
+	waiters []*callerQueue
+}
+
+// callerQueue holds the blocked calls of one caller.
+type callerQueue struct {
+	caller       string
+	waiters      list.List     // of *budgetWaiter, oldest first
+	limitedCount int           // the waiters that count toward maxWaitersPerCaller
+	releaseCount atomic.Uint64 // how often the caller's other calls have released their amounts
 }
 
 // budgetWaiter is a blocked call to Acquire.
 type budgetWaiter struct {
-	caller  string
-	amount  int64
-	granted chan struct{} // closed when the amount is granted
-	// hasQueueAdvanced is set whenever another call of the same caller releases its amount.
-	hasQueueAdvanced atomic.Bool
+	amount    int64
+	isLimited bool          // it counts toward maxWaitersPerCaller
+	granted   chan struct{} // closed when the amount is granted
+	queue     *callerQueue
+	element   *list.Element // nil once the waiter has left its queue
 }
 
 // NewBudget returns a budget of the given capacity. exhaustedMessage is the start of the error message that
@@ -56,42 +68,54 @@ func (b *Budget) TryAcquire(caller string, amount int64) bool {
 	return b.tryAcquireLocked(caller, b.clampToCapacity(amount))
 }
 
-// Acquire waits until an amount is available, and takes it for a caller. After acquireTimeout, it gives up
-// and returns an *api.Error with code Full.
+// Acquire waits until an amount is available, and takes it for a caller. After acquireTimeout, or if the caller has too
+// many waiters, it gives up and returns an *api.Error with code Full.
+//
+// A call that waits for a job is not turned away from a queue that advances. All such calls return together after a
+// failover, and their memory is charged already.
 func (b *Budget) Acquire(ctx context.Context, caller string, amount int64) error {
 	return b.acquireWithTimeout(ctx, caller, amount, acquireTimeout)
 }
 
 // acquireWithTimeout is like Acquire, but with the given time limit.
 func (b *Budget) acquireWithTimeout(ctx context.Context, caller string, amount int64, timeout time.Duration) error {
-	w, acquired, err := b.acquireOrEnqueue(caller, b.clampToCapacity(amount), maxWaitersPerCaller)
-	if acquired || err != nil {
-		return err
+	err := b.acquire(ctx, caller, amount, timeout, !MayWaitForJob(ctx))
+	if err == errNotGranted {
+		return b.ExhaustedError()
 	}
-	return b.awaitGrant(ctx, w, timeout, func() bool { return false })
+	return err
 }
 
 // AcquireUnlessStalled is like Acquire, for calls whose number is limited elsewhere. It waits for as long as the
 // caller's other calls keep releasing their amounts. It gives up if they have stalled, because a client that doesn't
-// read from them while it waits for this call would otherwise wait forever.
+// read from them while it waits for this call would otherwise wait forever. For the same reason, its error doesn't ask
+// the client to try again.
 func (b *Budget) AcquireUnlessStalled(ctx context.Context, caller string, amount int64) error {
-	w, acquired, err := b.acquireOrEnqueue(caller, b.clampToCapacity(amount), math.MaxInt)
-	if acquired || err != nil {
-		return err
+	err := b.acquire(ctx, caller, amount, stallTimeout, false)
+	if err == errNotGranted {
+		return rpc.Errorf(api.Full, "%s, and none of your other calls has made room for a minute: keep reading from them, or close them", b.exhaustedMessage)
 	}
-	return b.awaitGrant(ctx, w, stallTimeout, func() bool { return w.hasQueueAdvanced.Swap(false) })
+	return err
 }
 
-// awaitGrant waits until a waiter has its amount. Whenever the timeout passes, it gives up unless keepsWaiting returns
-// true.
-func (b *Budget) awaitGrant(ctx context.Context, w *budgetWaiter, timeout time.Duration, keepsWaiting func() bool) (err error) {
+var errNotGranted = errors.New("the amount was not granted")
+
+// acquire waits for an amount. A limited call gives up after the timeout, and any other call when none of its caller's
+// calls has released an amount for that long. The error is then errNotGranted.
+func (b *Budget) acquire(ctx context.Context, caller string, amount int64, timeout time.Duration, isLimited bool) error {
+	w, err := b.acquireOrEnqueue(caller, b.clampToCapacity(amount), isLimited)
+	if w == nil {
+		return err
+	}
+
 	for err == nil {
+		releasesBefore := w.queue.releaseCount.Load()
 		select {
 		case <-w.granted:
 			return nil
 		case <-time.After(timeout):
-			if !keepsWaiting() {
-				err = b.ExhaustedError()
+			if isLimited || w.queue.releaseCount.Load() == releasesBefore {
+				err = errNotGranted
 			}
 		case <-ctx.Done():
 			err = context.Cause(ctx)
@@ -104,25 +128,49 @@ func (b *Budget) awaitGrant(ctx context.Context, w *budgetWaiter, timeout time.D
 	return err
 }
 
-// Release returns an amount to the budget, and grants every waiting request that now fits, oldest first.
+// Release returns an amount to the budget, and grants every waiting request that now fits. Callers take turns, and each
+// caller's oldest request comes first.
 func (b *Budget) Release(caller string, amount int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.addUsage(caller, -b.clampToCapacity(amount))
 
-	stillWaiting := b.waiters[:0]
-	for _, w := range b.waiters {
-		if acquired := b.tryAcquireLocked(w.caller, w.amount); acquired {
-			close(w.granted)
-			continue
+	var served []*callerQueue
+	unserved := b.waiters[:0]
+	for _, q := range b.waiters {
+		if q.caller == caller {
+			q.releaseCount.Add(1)
 		}
-		if w.caller == caller {
-			w.hasQueueAdvanced.Store(true)
+		if wasServed := b.grantWaiters(q); !wasServed {
+			unserved = append(unserved, q)
+		} else if q.waiters.Len() > 0 {
+			served = append(served, q)
 		}
-		stillWaiting = append(stillWaiting, w)
 	}
-	clear(b.waiters[len(stillWaiting):])
-	b.waiters = stillWaiting
+	clear(b.waiters[len(unserved):])
+	b.waiters = append(unserved, served...)
+}
+
+// grantWaiters grants the requests of a queue that fit, and reports whether there were any.
+func (b *Budget) grantWaiters(q *callerQueue) (hasGranted bool) {
+	for next := q.waiters.Front(); next != nil && b.fits(q.caller, 1); {
+		w := next.Value.(*budgetWaiter)
+		next = next.Next()
+		if acquired := b.tryAcquireLocked(q.caller, w.amount); acquired {
+			w.leaveQueue()
+			close(w.granted)
+			hasGranted = true
+		}
+	}
+	return hasGranted
+}
+
+func (w *budgetWaiter) leaveQueue() {
+	w.queue.waiters.Remove(w.element)
+	w.element = nil
+	if w.isLimited {
+		w.queue.limitedCount--
+	}
 }
 
 // tryGrowReservation increases an amount that a caller has already taken, and reports whether the larger amount was
@@ -152,51 +200,60 @@ func (b *Budget) addUsage(caller string, delta int64) {
 // exceeds the budget still run when it is alone.
 func (b *Budget) clampToCapacity(amount int64) int64 { return min(amount, b.capacity) }
 
-func (b *Budget) tryAcquireLocked(caller string, amount int64) bool {
+// fits reports whether a caller may take an amount now.
+func (b *Budget) fits(caller string, amount int64) bool {
 	used := b.usedByCaller[caller]
 	isGuaranteed := used+amount <= b.guaranteedPerCaller
-	if !isGuaranteed && !model.FairShareAllows(used, b.totalUsed, amount, b.capacity) {
+	return isGuaranteed || model.FairShareAllows(used, b.totalUsed, amount, b.capacity)
+}
+
+func (b *Budget) tryAcquireLocked(caller string, amount int64) bool {
+	if !b.fits(caller, amount) {
 		return false
 	}
 	b.addUsage(caller, amount)
 	return true
 }
 
-// acquireOrEnqueue takes an amount of the budget if it is available. Otherwise it queues and returns a waiter, or fails
-// if the caller already has maxWaiters.
-func (b *Budget) acquireOrEnqueue(caller string, amount int64, maxWaiters int) (w *budgetWaiter, acquired bool, err error) {
+// acquireOrEnqueue takes an amount of the budget if it is available, and then returns nothing. Otherwise it queues and
+// returns a waiter, or fails if the call is limited and its caller already has maxWaitersPerCaller such waiters.
+func (b *Budget) acquireOrEnqueue(caller string, amount int64, isLimited bool) (*budgetWaiter, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.tryAcquireLocked(caller, amount) {
-		return nil, true, nil
+		return nil, nil
 	}
 
-	callerWaiters := 0
-	for _, other := range b.waiters {
-		if other.caller == caller {
-			callerWaiters++
+	i := slices.IndexFunc(b.waiters, func(q *callerQueue) bool { return q.caller == caller })
+	if i < 0 {
+		i = len(b.waiters)
+		b.waiters = append(b.waiters, &callerQueue{caller: caller})
+	}
+	q := b.waiters[i]
+	if isLimited {
+		if q.limitedCount >= maxWaitersPerCaller {
+			return nil, errNotGranted
 		}
-	}
-	if callerWaiters >= maxWaiters {
-		return nil, false, b.ExhaustedError()
+		q.limitedCount++
 	}
 
-	w = &budgetWaiter{caller: caller, amount: amount, granted: make(chan struct{})}
-	b.waiters = append(b.waiters, w)
-	return w, false, nil
+	w := &budgetWaiter{amount: amount, isLimited: isLimited, granted: make(chan struct{}), queue: q}
+	w.element = q.waiters.PushBack(w)
+	return w, nil
 }
 
-// removeWaiter removes a waiter from the queue. It returns false if the waiter already has its amount.
+// removeWaiter removes a waiter from its queue. It returns false if the waiter already has its amount.
 func (b *Budget) removeWaiter(w *budgetWaiter) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for i, other := range b.waiters {
-		if other == w {
-			b.waiters = append(b.waiters[:i], b.waiters[i+1:]...)
-			return true
-		}
+	if w.element == nil {
+		return false
 	}
-	return false
+	w.leaveQueue()
+	if w.queue.waiters.Len() == 0 {
+		b.waiters = slices.DeleteFunc(b.waiters, func(q *callerQueue) bool { return q == w.queue })
+	}
+	return true
 }
 
 // ExhaustedError returns the error for a caller that has used its share.

@@ -3,14 +3,12 @@ package admission
 import (
 	"context"
 	"errors"
-	"io"
 	"time"
 
 	"google.golang.org/grpc"
 	reflectionpb "google.golang.org/grpc/reflection/grpc_reflection_v1"
 	reflectionalphapb "google.golang.org/grpc/reflection/grpc_reflection_v1alpha"
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -37,12 +35,6 @@ const (
 	// maxSmallMessageBytes is the size up to which a request or a response needs no extra memory from a budget. The
 	// fixed charge for each open call covers it.
 	maxSmallMessageBytes = 64 << 10
-	// maxWatchRequestBytes is a size limit for the requests of calls that wait for a job. Only a call with a request up
-	// to this size gets the lower charge watchCallBytes.
-	maxWatchRequestBytes = 1 << 10
-	// maxWaitingSubmissionBytes is the same limit for a submission that waits. It is higher, because such a call has only
-	// one goroutine.
-	maxWaitingSubmissionBytes = 16 << 10
 )
 
 // oversizedRequestAdvice is appended to the error message for a request that is too large.
@@ -132,7 +124,9 @@ func (r *requestReader) readRequest(receive func(any) error, m any) error {
 	}
 
 	size, err := validateAndDecodeRequest(data, m)
-	r.requestBytes = size
+	if err == nil && r.mayWaitForJob {
+		err = r.adjustChargeToRequest(m, size)
+	}
 	if err != nil || size <= maxSmallMessageBytes {
 		r.releaseReadPermit()
 		return err
@@ -174,7 +168,12 @@ func (r *requestReader) acquireReadPermit() error {
 		r.cancelDeferredPermitRelease = nil
 	}
 
-	if err := r.readPermits.acquireWithTimeout(r.callCtx, r.groupAndCallerKey, 1, 2*r.receiveTimeout); err != nil {
+	ctx := r.callCtx
+	if r.charge != nil && r.charge.meter != nil {
+		ctx = r.charge.untilRefused
+		defer r.charge.meter.remove(r.charge) // the permit covers the window from now on
+	}
+	if err := r.readPermits.acquireWithTimeout(ctx, r.groupAndCallerKey, 1, 2*r.receiveTimeout); err != nil {
 		return api.AsError(err)
 	}
 	return nil
@@ -224,27 +223,5 @@ type gatedServerStream struct {
 
 // RecvMsg reads a request.
 func (s *gatedServerStream) RecvMsg(m any) error {
-	if err := s.requestReader.readRequest(s.ServerStream.RecvMsg, m); err != nil {
-		return err
-	}
-	switch m.(type) {
-	case *pb.WatchJobRequest, *pb.ReadResultRequest, *pb.ReadLogsRequest:
-		if proto.Size(m.(proto.Message)) <= maxWatchRequestBytes {
-			return s.releaseReceiveWindowAtEOF()
-		}
-	}
-	return nil
-}
-
-// releaseReceiveWindowAtEOF waits until the client has closed its side of the stream, and then lowers the call's memory
-// charge to watchCallBytes. The client can send no more data, so the stream's window stays empty.
-func (s *gatedServerStream) releaseReceiveWindowAtEOF() error {
-	switch err := s.RecvMsg(&emptypb.Empty{}); {
-	case err == nil:
-		return rpc.Errorf(api.Invalid, "the call has more than one request")
-	case !errors.Is(err, io.EOF):
-		return err
-	}
-	s.requestReader.releaseReceiveWindow()
-	return nil
+	return s.requestReader.readRequest(s.ServerStream.RecvMsg, m)
 }

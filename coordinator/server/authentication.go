@@ -4,6 +4,7 @@ import (
 	"errors"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
@@ -11,9 +12,10 @@ import (
 
 // authentication holds the means by which a coordinator authenticates connections. The zero value authenticates nobody.
 type authentication struct {
-	serverOptions   []grpc.ServerOption
-	peerDialOptions []grpc.DialOption // for calls to other coordinators
-	signer          *identity.Signer  // nil without Config.CAKeyFile
+	serverCredentials credentials.TransportCredentials // nil with --insecure
+	serverOptions     []grpc.ServerOption
+	peerDialOptions   []grpc.DialOption // for calls to other coordinators
+	signer            *identity.Signer  // nil without Config.CAKeyFile
 }
 
 // setUpAuthentication chooses how to authenticate connections. Without TLS, the coordinator accepts only its own Unix
@@ -28,8 +30,8 @@ func (s *Server) setUpAuthentication() (authentication, error) {
 		return authentication{}, nil
 	}
 	return authentication{
-		serverOptions:   []grpc.ServerOption{grpc.Creds(identity.SameUserCredentials())},
-		peerDialOptions: []grpc.DialOption{grpc.WithTransportCredentials(identity.SameUserCredentials())},
+		serverCredentials: identity.SameUserCredentials(),
+		peerDialOptions:   []grpc.DialOption{grpc.WithTransportCredentials(identity.SameUserCredentials())},
 	}, nil
 }
 
@@ -63,8 +65,9 @@ func (s *Server) setUpTLS() (authentication, error) {
 		}
 	}
 	return authentication{
+		serverCredentials: reloader.ServerCredentials(),
 		// TLS already buffers its input, so gRPC's read buffer would only waste 32 KiB per connection.
-		serverOptions:   []grpc.ServerOption{grpc.Creds(reloader.ServerCredentials()), grpc.ReadBufferSize(0)},
+		serverOptions:   []grpc.ServerOption{grpc.ReadBufferSize(0)},
 		peerDialOptions: []grpc.DialOption{grpc.WithTransportCredentials(reloader.ClientCredentials(identity.Coordinator))},
 		signer:          signer,
 	}, nil

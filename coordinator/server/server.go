@@ -118,6 +118,7 @@ func (s *Server) open() error {
 
 	limitOptions := s.limitConnections()
 	options := slices.Concat(s.coordinator.ServerOptions(), grpcMetricsOptions(s.grpcMetrics), limitOptions, auth.serverOptions)
+	options = append(options, s.coordinator.CredentialsOption(auth.serverCredentials))
 	s.grpcServer = grpc.NewServer(options...)
 	registrar := s.coordinator.Register(s.grpcServer)
 	pb.RegisterIdentityServiceServer(registrar, &identityService{server: s, signer: auth.signer})

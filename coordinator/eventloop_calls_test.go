@@ -27,7 +27,7 @@ func TestStoreOutage_DeposedLeaderWarnsCallMayTakeEffect(t *testing.T) {
 		l.endLeaderTerm(errDeposed)
 		return nil
 	}
-	_, err := enqueueAndAwait(t.Context(), l, owner, func() (bool, error) { return true, nil })
+	_, err := enqueueAndAwait(t.Context(), l, owner, nil, func() (bool, error) { return true, nil })
 	if err == nil || !strings.Contains(err.Error(), "may still take effect") {
 		t.Errorf("got %v, want an error that says that the request may still take effect", err)
 	}

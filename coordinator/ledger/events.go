@@ -5,6 +5,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/resources"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -30,6 +31,8 @@ type (
 		PlanOnly bool
 		// FirstStepNeeds has the cores and the memory that the job's first step asks for.
 		FirstStepNeeds resources.Totals
+		// Shape is equal for jobs that can use each other's plan. It is empty if the job needs its own; see job_shapes.go.
+		Shape jobspec.Shape
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte

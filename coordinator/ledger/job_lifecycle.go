@@ -342,6 +342,7 @@ func (l *Ledger) releaseEndedJob(job *job) {
 	l.cancelAllBatches(job, "the job has ended")
 	delete(l.liveJobs, job.ID)
 	l.archiveJobHistory(job)
+	l.forgetShapeIfFailed(job)
 	l.counters.countEndedJob(job.ClientVisibleState())
 
 	l.requeueJob(job) // removes the job from its queue, now that it isn't live

@@ -50,6 +50,7 @@ func (l *Ledger) handleJobSubmitted(e JobSubmitted) *Response {
 
 	job := l.startJob(l.state.Job(l.state.LastJobID))
 	job.firstStepResourceNeeds = e.FirstStepNeeds
+	job.shape = e.Shape
 	l.jobMemory.adjustForJob(job.Job, 1)
 	l.notifyJobChanged(job.ID)
 	return &Response{Job: job.ID}

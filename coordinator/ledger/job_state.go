@@ -66,6 +66,11 @@ type job struct {
 	dataFolders []dataFolder      // the folders in which the job names a path; see worker_data_roots.go
 	listings    listingComparison // see worker_listings.go
 
+	// shape is JobSubmitted.Shape. It is empty once the job has been updated, retried or inherited from another leader.
+	shape jobspec.Shape
+	// planningBeganAtVersion is the fleet's ReadyWorkersVersion when a worker was first chosen to plan the job, or 0.
+	planningBeganAtVersion uint64
+
 	outputMigrations       []*outputMigration // requests to the shuffle servers that a reader could not reach
 	unclaimedShuffleCopies []unclaimedShuffleCopy
 

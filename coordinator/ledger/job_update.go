@@ -24,6 +24,7 @@ func (l *Ledger) handleJobUpdated(e JobUpdated) ResponseCode {
 	l.logFact(&facts.JobRevised{Job: uint64(e.Job), Revision: e.Revision})
 	l.jobMemory.adjustForJob(job.Job, 1)
 
+	job.shape = "" // the spec has changed
 	l.reviseFairShare(job)
 	job.stepLimits = job.StepLimits()
 	l.reviseRateLimiters(job)

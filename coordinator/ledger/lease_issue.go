@@ -15,8 +15,13 @@ import (
 // mark for each stage, beyond which a new leader can be sure that nothing has been leased. A grant waits for the log
 // only if it passes the durable mark, or if a new leader must know about it for another reason, such as a commit.
 
-// grantBatch leases a batch to a worker that has credit.
+// grantBatch leases a batch to a worker that has credit. If the batch would only repeat a known plan, it is done at once
+// instead, and the worker remains available.
 func (l *Ledger) grantBatch(batch *batch, worker *workers.Worker) {
+	if reused := l.tryReusePlan(batch, worker); reused {
+		return
+	}
+
 	slots := l.slotsToGrant(batch, worker)
 	worker.LeaseCredit--
 	l.recordAvailableParallelism(batch.stage)

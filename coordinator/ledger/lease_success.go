@@ -66,6 +66,7 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 			return
 		}
 		l.takeOverBookmark(job)
+		l.rememberPlan(job, outcome.Plan)
 	}
 	if lease != nil {
 		l.warnOfPassedOverWorkers(job, lease.batch.ineligibilities, worker)

@@ -62,6 +62,8 @@ type Ledger struct {
 	// forgotten.
 	bottlenecksByJob map[model.JobID]bottleneck.Findings
 
+	shapes shapeCache // see job_shapes.go
+
 	// queueSpillsInProgress counts the unfinished spills of streams' queues. A key has only a job and a stage.
 	queueSpillsInProgress map[model.Range]int
 
@@ -212,6 +214,7 @@ func (l *Ledger) beginStep(at model.Time, seed uint64) {
 	}
 	l.initialDecision = Decision{}
 	l.lastNotifiedJob = 0
+	l.shapes.reusesInStep = 0
 
 	l.recordPauseIfLate(at)
 

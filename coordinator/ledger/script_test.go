@@ -486,6 +486,7 @@ func (h *harness) buildJobSubmitted(a scriptCommand) ledger.JobSubmitted {
 	return ledger.JobSubmitted{
 		FirstStepNeeds: resources.Totals{CPUs: int(a.intArg("cpus")), MemoryBytes: a.intArg("step-mib") << 20},
 		Key:            a.named["key"], IsTemporaryKey: a.hasWord("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.hasWord("plan-only"), Uploads: []byte(a.named["uploads"]),
+		Shape: jobspec.Shape(a.named["shape"]),
 		Settings: &facts.JobSettings{
 			Priority: int32(a.intArg("priority")), Weight: weight,
 			StartAfter: model.DurationOrNil(a.durationArg("start-after")), BatchDelay: model.DurationOrNil(a.durationArg("delay")),

@@ -63,6 +63,7 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 		Spec:           model.MustMarshal(r.GetSpec()),
 		PlanOnly:       r.GetPlanOnly(),
 		FirstStepNeeds: firstStepNeeds,
+		Shape:          jobspec.ComputeShape(r, groups),
 		Uploads:        encodeUploads(r.GetUploads()),
 	}
 }

@@ -27,6 +27,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/advice"
@@ -164,6 +166,11 @@ type StreamStart struct {
 // would recur on a retry. It has the class INPUT_MISSING if a worker that sees other files might succeed, and
 // UNAVAILABLE after an I/O error or an outage.
 func Plan(ctx context.Context, job *workpb.JobContext, deps Deps) (*workpb.Plan, error) {
+	// The coordinator gives this plan to other jobs of the same shape, so plan from nothing but what they have in common.
+	if template := jobspec.ShapeTemplate(job.GetSpec()); template != nil {
+		job = proto.CloneOf(job)
+		job.Spec = template
+	}
 	return newPlanner(job, deps).planWithRetries(ctx)
 }
 

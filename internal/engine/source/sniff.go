@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -180,7 +179,7 @@ func (s *sniffer) sniffFile(i int) error {
 	t := &s.fileTraits[i]
 	f.Assumed = false
 	if f.GetUnit() == workpb.Unit_UNIT_RECORDS {
-		t.format = cmp.Or(s.Format, detectInlineFormat(s.source.GetRecords()))
+		t.format = cmp.Or(s.Format, jobspec.DetectInlineFormat(s.source.GetRecords()))
 		t.setFromTextPrefix([]byte(strings.Join(s.source.GetRecords(), "\n")))
 		return nil
 	}
@@ -305,19 +304,6 @@ func hasNULInFirstLine(head []byte) bool {
 	text := bytes.TrimLeft(head, "\x00\r\n")
 	end := bytes.IndexAny(text, "\x00\r\n")
 	return end >= 0 && bytes.IndexByte(text[end:min(end+2, len(text))], 0) >= 0
-}
-
-// detectInlineFormat returns JSON if every inline record is a JSON object, and otherwise "lines". It ignores blank
-// records, as the JSON reader does. It never guesses CSV, because that guess would take the first record for a header.
-func detectInlineFormat(records []string) pb.Format {
-	records = slices.DeleteFunc(slices.Clone(records), func(record string) bool { return strings.Trim(record, " \t\r\n") == "" })
-	isNotObject := func(record string) bool {
-		return !strings.HasPrefix(strings.TrimSpace(record), "{") || !json.Valid([]byte(record))
-	}
-	if len(records) == 0 || slices.ContainsFunc(records, isNotObject) {
-		return pb.Format_FORMAT_LINES
-	}
-	return pb.Format_FORMAT_JSON
 }
 
 // guessFormatFromContent detects a file's format from its content. It is used when the file's name doesn't show the

@@ -58,6 +58,8 @@ type checker struct {
 	unackedOutcomes      map[session.Fence]*workpb.Outcome // outcomes that are not acknowledged yet
 	inputChunksByAttempt map[uint64][][]outputChunk        // by attempt ID: the chunks that each read of the stage has received
 
+	shapes shapeModel
+
 	failedItemByFence   map[model.Fence]failedItem
 	newestDriverByRange map[model.Range]uint64 // the highest attempt ID that has started for each batch of a stream
 }
@@ -234,6 +236,7 @@ func (ck *checker) checkFact(f state.Fact) {
 	if j := ck.jobs[id]; j != nil && j.def.queues != nil {
 		j.def.queues.checkFact(f, ck.durableState.Job(id))
 	}
+	ck.expireReusablePlans(f)
 
 	switch f := f.(type) {
 	case *facts.WorkerJoined:

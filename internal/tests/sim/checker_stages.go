@@ -29,9 +29,7 @@ func (ck *checker) recordPlan(j *jobModel, f *facts.RangeDone) {
 		return
 	}
 
-	if uniquePlanID(f.Plan)>>32 != uint64(j.def.clientIndex) {
-		ck.reportViolation("job %d has another job's plan", f.Range.Job)
-	}
+	ck.checkPlanOrigin(j, f)
 	j.plan = ck.w.planWithInlineFragments(f.Plan)
 	j.stages = nil
 	j.replaceStagesAfter(0, f.Plan.Stages)

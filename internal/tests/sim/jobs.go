@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
@@ -30,6 +31,9 @@ type jobDef struct {
 	settings      *facts.JobSettings
 	planOnly      bool
 	plan          *workpb.Plan // the plan, before an attempt gives it a unique name
+
+	// shape is equal for jobs with the same plan and settings. It is empty outside SetupShapes.
+	shape jobspec.Shape
 
 	calls    callsDef
 	itemKind itemKind

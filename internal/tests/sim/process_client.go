@@ -76,6 +76,7 @@ func (c *client) requestWithRetries(e ledger.Event, done func(ledger.Response)) 
 func (c *client) submitJob() {
 	e := ledger.JobSubmitted{
 		Key: c.def.submissionKey, Settings: model.ShallowCopy(c.def.settings), Spec: c.encodedSpec(), PlanOnly: c.def.planOnly,
+		Shape: c.def.shape,
 	}
 	if c.hasUploads() {
 		e.Uploads = c.encodedSpec()

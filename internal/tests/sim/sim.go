@@ -42,6 +42,8 @@ func newWorldForSetup(seed uint64, setup Setup) *world {
 	switch setup {
 	case SetupIncremental:
 		w.setUpIncrementalJobs()
+	case SetupShapes:
+		w.setUpShapedJobs()
 	case SetupPipelines:
 		w.setUpPipelineJobs()
 	case SetupShuffle:

@@ -13,7 +13,7 @@ import (
 
 var allSetups = []Setup{
 	SetupCluster, SetupLocal, SetupSSH, SetupIncremental, SetupPipelines, SetupShuffle, SetupRetries, SetupElections,
-	SetupQueues, SetupAimedFaults, SetupStutter, SetupBystanders, SetupSlots, SetupShares,
+	SetupQueues, SetupAimedFaults, SetupStutter, SetupBystanders, SetupSlots, SetupShares, SetupShapes,
 }
 
 var (
@@ -40,7 +40,7 @@ func setupsForSeed(seed uint64) []Setup {
 	}
 	second := []Setup{SetupShuffle, SetupLocal, SetupSSH, SetupIncremental, SetupShuffle, SetupPipelines, SetupPipelines}[seed%7]
 	third := []Setup{SetupShares, SetupStutter}[seed%2]
-	return []Setup{SetupCluster, second, third, SetupRetries, SetupElections, SetupQueues, SetupBystanders, SetupSlots, SetupAimedFaults}
+	return []Setup{SetupCluster, second, third, SetupRetries, SetupElections, SetupQueues, SetupBystanders, SetupSlots, SetupAimedFaults, SetupShapes}
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.

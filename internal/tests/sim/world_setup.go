@@ -40,6 +40,8 @@ const (
 	SetupAimedFaults Setup = "aimed"
 	// SetupStutter is a cluster whose leader freezes briefly and often, while workers fall silent.
 	SetupStutter Setup = "stutter"
+	// SetupShapes is a cluster whose jobs have few shapes, so that they can reuse each other's plans.
+	SetupShapes Setup = "shapes"
 	// SetupBystanders is a cluster without faults, in which some idle workers lack the label that a slow job requires.
 	SetupBystanders Setup = "bystanders"
 	// SetupSlots is a cluster without faults, whose users compete for slots with rates, large batches and long items.

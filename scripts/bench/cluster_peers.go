@@ -264,7 +264,7 @@ func runSquareJob(ctx context.Context, client *api.Client, n int) error {
 	result, err := client.Run(ctx, &pb.JobSpec{
 		Source: &pb.Source{Records: []string{strconv.Itoa(n)}, Format: pb.Format_FORMAT_LINES},
 		Stages: []*pb.Stage{{Processor: &pb.Stage_Function{Function: "square"}}},
-	})
+	}, "")
 	if err != nil {
 		return err
 	}

@@ -58,6 +58,9 @@ func (w *world) drawParams() worldParams {
 		maxStoreLatency:       w.randDuration(time.Microsecond, 20*time.Millisecond),
 		bytesBetweenSnapshots: w.randInt(0, 20_000), faultsEndAt: w.randDuration(20*time.Second, 60*time.Second),
 	}
+	if p.maxStoreLatency < 3*time.Millisecond { // only a very fast store makes the leader pause between entries
+		p.maxStoreLatency /= 30
+	}
 	if w.chance(0.03) {
 		p.outputPaddingBytes = 60 << 10
 		p.objectOutputChance = 0

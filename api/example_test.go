@@ -38,6 +38,24 @@ func Example() {
 	// RACE
 }
 
+// Run a small job, and get its result in one call.
+func ExampleClient_Run() {
+	ctx := context.Background()
+	client, stop := startCluster() // a real program calls api.Dial("coordinator.example:7400")
+	defer stop()
+
+	spec := &pb.JobSpec{
+		Source: &pb.Source{Records: []string{"mill"}},
+		Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "tr a-z A-Z"}}},
+	}
+	result, err := client.Run(ctx, spec, "")
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Printf("%s", result)
+	// Output: MILL
+}
+
 // Submit records that are in memory. They can be as large as the coordinator's limit for uploads.
 func ExampleClient_SubmitData() {
 	ctx := context.Background()

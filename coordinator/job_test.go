@@ -284,9 +284,8 @@ func TestWatchJob_CoalescesUpdates(t *testing.T) {
 		if len(states) != 1 {
 			t.Errorf("got %d updates at the start, want 1", len(states))
 		}
-		for _, err := range w.client.Watch(w.ctx, job.GetId()) {
-			w.wantError("a watcher over the limit", err, api.Full)
-		}
+		_, err := must.Get(pb.NewJobServiceClient(w.conn).WatchJob(w.ctx, &pb.WatchJobRequest{Id: job.GetId()})).Recv()
+		w.wantError("a watcher over the limit", err, api.Full)
 		started := time.Now()
 		for _, l := range leases[:batches-1] {
 			f.completeLease(l, "")

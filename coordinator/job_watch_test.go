@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -16,7 +17,7 @@ import (
 )
 
 // With the smallest --max-memory, one caller may use 8 MiB for open calls. That allows 32 ordinary calls of 256
-// KiB each. A watch is charged only 48 KiB once its client has closed its side of the stream, so more watches fit.
+// KiB each. A watch with a small request is charged only 48 KiB, so more watches fit.
 func TestWatchJob_CountsAgainstCallersMemory(t *testing.T) {
 	for _, c := range []struct {
 		name    string
@@ -24,9 +25,8 @@ func TestWatchJob_CountsAgainstCallersMemory(t *testing.T) {
 		padding int
 		want    int
 	}{
-		// 165 watches of 48 KiB and a new call of 256 KiB still fit into 8 MiB.
-		{"usual", true, 0, 166},
-		{"the client may send more", false, 0, 32},
+		{"usual", true, 0, 170},
+		{"the client may send more, but doesn't", false, 0, 170},
 		{"a large request", true, 60_000, 32},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -42,6 +42,50 @@ func TestWatchJob_CountsAgainstCallersMemory(t *testing.T) {
 					cancel()
 				}
 			})
+		})
+	}
+}
+
+// A watch that waits for its turn to be read is charged for what its client really sends, so clients that fill their
+// windows can't exceed the caller's memory.
+func TestWatchJob_UnreadDataCountsAgainstCallersMemory(t *testing.T) {
+	const calls, dataBytes = 170, 200 << 10
+	const maxUnreadBytes = minMemoryBytes/memoryBudgetCount/2 + minMemoryBytes/memoryBudgetCount/8/2
+	for _, opensAllFirst := range []bool{false, true} {
+		withCoordinator(t, Config{MaxMemoryBytes: minMemoryBytes}, func(w *testCoordinator) {
+			var open atomic.Int64
+			openCall := func() grpc.ClientStream {
+				stream := must.Get(w.conn.NewStream(w.ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, pb.JobService_WatchJob_FullMethodName))
+				open.Add(1)
+				go func() {
+					_ = stream.RecvMsg(&pb.WatchJobResponse{})
+					open.Add(-1)
+				}()
+				synctest.Wait()
+				return stream
+			}
+			// Two idle calls take all of the caller's read permits.
+			openCall()
+			openCall()
+
+			var streams []grpc.ClientStream
+			fillWindows := func() {
+				for _, stream := range streams {
+					_ = stream.SendMsg(&pb.WatchJobRequest{Id: strings.Repeat("x", dataBytes)}) // it fails if the call was refused
+					synctest.Wait()
+				}
+				streams = nil
+			}
+			for range calls - 2 {
+				streams = append(streams, openCall())
+				if !opensAllFirst {
+					fillWindows()
+				}
+			}
+			fillWindows()
+			if n := open.Load() - 2; n*dataBytes > maxUnreadBytes || !opensAllFirst && n < 20 {
+				t.Errorf("%d calls with %d unread bytes each are open, and the limit is %d bytes", n, dataBytes, maxUnreadBytes)
+			}
 		})
 	}
 }

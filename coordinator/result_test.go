@@ -354,7 +354,8 @@ func TestReadResult_FailsOnFileSinkLimitOrShutdown(t *testing.T) {
 		}
 		read := w.readResultAsync(w.submitReadOnce("").GetId())
 		synctest.Wait()
-		w.wantError("a reader over the limit", (<-w.readResultAsync(w.submitReadOnce("").GetId())).err, api.Full)
+		_, err = readWithoutRetries(w.ctx, pb.NewJobServiceClient(w.conn), w.submitReadOnce("").GetId())
+		w.wantError("a reader over the limit", err, api.Full)
 		w.stop()
 		w.wantError("the reader", (<-read).err, api.Unavailable)
 	})

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -87,15 +88,35 @@ func TestBudget_LimitsWaitersPerCaller(t *testing.T) {
 	b := NewBudget(1, "")
 	b.TryAcquire("mallory", 1)
 	for range maxWaitersPerCaller {
-		if a, _, err := b.acquireOrEnqueue("mallory", 1, maxWaitersPerCaller); a == nil {
+		if a, err := b.acquireOrEnqueue("mallory", 1, true); a == nil {
 			t.Fatalf("no place in the queue: %v", err)
 		}
 	}
-	if _, _, err := b.acquireOrEnqueue("mallory", 1, maxWaitersPerCaller); err == nil {
+	if _, err := b.acquireOrEnqueue("mallory", 1, true); err == nil {
 		t.Error("the queue has no limit")
 	}
-	if a, _, err := b.acquireOrEnqueue("anna", 1, maxWaitersPerCaller); a == nil {
+	if a, err := b.acquireOrEnqueue("anna", 1, true); a == nil {
 		t.Errorf("another caller has no place in the queue: %v", err)
+	}
+	if a, err := b.acquireOrEnqueue("mallory", 1, false); a == nil {
+		t.Errorf("a call that waits for a job has no place in the queue: %v", err)
+	}
+}
+
+// A caller with a long queue doesn't keep the others waiting until that queue is empty.
+func TestBudget_CallersTakeTurns(t *testing.T) {
+	b := NewBudget(1, "")
+	b.TryAcquire("ann", 1)
+	for range 100 {
+		must.Get(b.acquireOrEnqueue("ann", 1, false))
+	}
+	ben := must.Get(b.acquireOrEnqueue("ben", 1, false))
+	b.Release("ann", 1)
+	b.Release("ann", 1)
+	select {
+	case <-ben.granted:
+	default:
+		t.Error("ben is still waiting after ann's turn")
 	}
 }
 

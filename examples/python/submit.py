@@ -6,7 +6,7 @@
 
 import json, sys, time, uuid
 import grpc
-from google.rpc.error_details_pb2 import ErrorInfo
+from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from grpc_status import rpc_status
 from millrace.v1 import job_pb2, job_service_pb2 as pb, job_service_pb2_grpc as rpc
 
@@ -16,9 +16,12 @@ config = {"loadBalancingConfig": [{"round_robin": {}}],
 options = [("grpc.service_config", json.dumps(config)), ("grpc.keepalive_time_ms", 10_000),
            ("grpc.http2.ping_timeout_ms", 5_000), ("grpc.http2.max_pings_without_data", 0)]
 
-def is_from_coordinator(error):
+def is_retryable(error):
     status, info = rpc_status.from_call(error), ErrorInfo()
-    return status and any(detail.Unpack(info) and info.domain == "millrace" for detail in status.details)
+    details = status.details if status else []
+    is_from_coordinator = any(detail.Unpack(info) and info.domain == "millrace" for detail in details)
+    is_busy = any(detail.Is(RetryInfo.DESCRIPTOR) for detail in details)
+    return error.code() == grpc.StatusCode.UNAVAILABLE or is_busy or not is_from_coordinator
 
 def on_leader(call):
     for _ in range(120):  # a new connection lets a load balancer choose again
@@ -26,7 +29,7 @@ def on_leader(call):
             try:
                 return call(rpc.JobServiceStub(channel))
             except grpc.RpcError as error:
-                if error.code() != grpc.StatusCode.UNAVAILABLE and is_from_coordinator(error):
+                if not is_retryable(error):
                     sys.exit(error.details())
                 last_error = error.details()
         servers.append(servers.pop(0))

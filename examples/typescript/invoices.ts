@@ -86,7 +86,8 @@ function isRetryable(error: ConnectError): boolean {
   const isFromCoordinator = error.details.some(
     (detail) => "type" in detail && detail.type === "google.rpc.ErrorInfo" && Buffer.from(detail.value).includes("millrace"),
   );
-  return error.code === Code.Unavailable || !isFromCoordinator;
+  const isBusy = error.details.some((detail) => "type" in detail && detail.type === "google.rpc.RetryInfo");
+  return error.code === Code.Unavailable || isBusy || !isFromCoordinator;
 }
 
 const orders: Order[] = [];

@@ -83,6 +83,7 @@ type jobModel struct {
 	blamedCrashCount    int        // the number of worker crashes that were blamed on the job
 	expiresAt           model.Time // when the ended job may be deleted
 	hasOutcomeBeenRead  bool       // its client has been sent the end of a result, or a failure
+	wasResultHeld       bool       // the log has had a copy of the result for a waiting submission
 	isRemovalRequested  bool       // its client has asked to remove it
 	hasOpenResultReader bool       // its client has begun a slow read, and not finished it
 	exceededInputLimit  bool       // when it ended, its current stage read more than MaxOutputsReadPerStage outputs
@@ -280,6 +281,8 @@ func (ck *checker) checkFact(f state.Fact) {
 			j.rollBackRetry()
 		}
 		ck.checkJobEnd(id)
+	case *facts.ResultHeld:
+		ck.checkResultHeld(f)
 	case *facts.JobForgotten:
 		switch j, pruned := ck.jobs[id], len(ck.jobs) > ck.w.params.ledger.MaxEndedJobs; {
 		// A job may be forgotten early if its client has removed it. If too many jobs have ended, it may also be

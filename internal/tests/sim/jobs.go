@@ -141,6 +141,9 @@ func (w *world) drawJob(n int) *jobDef {
 
 	d.settings = w.drawSettings()
 	d.settings.AwaitsReader = w.chance(0.5)
+	if d.prefersToWait() && d.recordCount%3 == 0 { // the job is forgotten while its result is still held
+		d.settings.Retention = model.DurationOrNil(time.Second)
+	}
 	d.plan = &workpb.Plan{Fragments: w.drawFragments(d.recordCount), Stages: w.drawStages(d)}
 	if w.chance(0.35) {
 		w.addCallStage(d)

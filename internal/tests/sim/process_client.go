@@ -76,6 +76,7 @@ func (c *client) requestWithRetries(e ledger.Event, done func(ledger.Response)) 
 func (c *client) submitJob() {
 	e := ledger.JobSubmitted{
 		Key: c.def.submissionKey, Settings: model.ShallowCopy(c.def.settings), Spec: c.encodedSpec(), PlanOnly: c.def.planOnly,
+		WaitsForJob: c.waitsForJob(),
 	}
 	if c.hasUploads() {
 		e.Uploads = c.encodedSpec()
@@ -117,7 +118,7 @@ func (c *client) handleSubmitResponse(response ledger.Response) {
 		c.def.settings.Retention = nil
 		c.def.settings.AwaitsReader = false
 		fallthrough
-	case ledger.ResponseLimitReached, ledger.ResponseBookmarkInUse:
+	case ledger.ResponseLimitReached, ledger.ResponseBookmarkInUse, ledger.ResponseHeldResultsFull:
 		c.w.scheduleAfter(c.w.randDuration(time.Second, 5*time.Second), c.submitJob)
 		return
 	case ledger.ResponseJobForgotten:
@@ -136,6 +137,11 @@ func (c *client) handleSubmitResponse(response ledger.Response) {
 	c.jobID = response.Job
 	if c.hasResubmitted {
 		c.isFinished = true
+		return
+	}
+
+	if c.waitsForJob() && c.w.chance(0.7) { // wait again, or act as if the response had been lost
+		c.w.scheduleAfter(c.w.randDuration(0, 3*time.Second), c.submitJob)
 		return
 	}
 

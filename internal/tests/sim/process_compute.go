@@ -377,7 +377,7 @@ func (k *worker) writeOutput(a *attempt, o *workpb.Outcome, list []outputChunk) 
 
 	// A merge by key always writes an object, because inline chunks would count as several outputs.
 	sorted := a.Kind == model.KindMerge && model.HasKeySortedOutput(stage)
-	if sorted || len(data) > maxInlineOutputBytes || k.w.chance(k.w.params.objectOutputChance) {
+	if sorted || len(data) > maxInlineOutputBytes || k.w.chance(k.w.params.objectOutputChance) && !a.def.hasOnlyInlineOutputs() {
 		out.Object = jobdata.OutputName(a.Lease.Range, a.Lease.Fence)
 		out.ObjectBytes = int64(len(data))
 		k.saveOutputObject(a, out, data)

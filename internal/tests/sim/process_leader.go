@@ -35,6 +35,8 @@ type leader struct {
 	orderedRepairs         []ledger.RepairOutput // all that this leader has ordered
 	timerGeneration        int                   // the number of timers set so far; only the latest timer fires
 
+	submissionWaitsByJob map[model.JobID][]*submissionWait
+
 	termStartedAt      model.Time
 	lastInheritedJobID model.JobID
 	// permitsUsedUpAt holds, for each step, the time at which its granted permits would be used up at the step's rate.
@@ -58,6 +60,7 @@ func (c *coordinator) becomeLeader(term model.Term) {
 	}
 
 	l.leaseRenewedAtByWorker = map[model.WorkerID]leaseRenewal{}
+	l.submissionWaitsByJob = map[model.JobID][]*submissionWait{}
 	l.inheritance = inherited
 	l.slotOwningLeases = slotOwningLeases{}
 	l.retryModelsByJob = map[model.JobID]*retryModel{}
@@ -78,6 +81,7 @@ func (c *coordinator) becomeLeader(term model.Term) {
 func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 	l.w.trace("%s < %s", l.name, traceFormatter{e})
 	drivers := l.driverLeases()
+	heldResults := slices.Clone(l.ledger.State().HeldResults)
 	d := l.ledger.Step(l.clock(), l.w.Uint64(), e)
 	if l.w.decisionDigest != nil {
 		l.w.decisionDigest.encode(reflect.ValueOf(d))
@@ -91,6 +95,7 @@ func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 	l.slotOwningLeases.applyEvent(e)
 
 	l.w.checker.checkDecision(l, &d)
+	l.w.checker.checkHeldResultExpiry(l, heldResults, e)
 	l.w.checker.checkStreamLeases(l, drivers, e, &d)
 	l.w.checker.checkRetryPolicy(l, e, &d)
 	for _, o := range d.Orders {
@@ -189,6 +194,8 @@ func (l *leader) ExecuteOrder(o ledger.Order) {
 		if to := l.connsByWorker[o.Worker]; to != nil {
 			to.runAtWorker(func() { to.worker.dropLocalOutputs(o.Objects...) })
 		}
+	case ledger.AnswerWaitingSubmissions:
+		l.answerWaitingSubmissions(o)
 	case ledger.DrainWorker:
 		l.sendToWorker(o.Worker, o.Session, session.CoordinatorResponse{ShouldDrain: true, DrainGracePeriod: o.Timeout})
 	default:
@@ -294,6 +301,10 @@ func (c *coordinator) handleClientRequest(e ledger.Event, reply func(ledger.Resp
 		return
 	}
 
+	if s, is := e.(ledger.JobSubmitted); is && s.WaitsForJob && (response.Code == ledger.ResponseOK || response.AlreadyExisted) {
+		c.leader.beginSubmissionWait(s, *response, reply)
+		return
+	}
 	c.whenDurable(func() {
 		c.w.checker.checkAcceptedJobIsDurable(*response)
 		reply(*response)

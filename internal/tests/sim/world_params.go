@@ -171,6 +171,7 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	if w.chance(0.2) {
 		c.MaxLiveJobs = w.randInt(1, 4)
 		c.MaxEndedJobs = w.randInt(5, 9)
+		c.MaxHeldResultMemoryBytes = 80 << 10 // a user who has a held result can submit no job that waits
 	}
 	return c
 }

@@ -203,7 +203,7 @@ class SlotTime(_message.Message):
     def __init__(self, useful: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retried: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., bisected: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., speculated: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., refused: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., link: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class SubmitJobRequest(_message.Message):
-    __slots__ = ("spec", "key", "plan_only", "keep_for", "user", "uploads", "replaces", "finish_by", "client_options", "request_id")
+    __slots__ = ("spec", "key", "plan_only", "keep_for", "user", "uploads", "replaces", "finish_by", "client_options", "request_id", "wait")
     SPEC_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     PLAN_ONLY_FIELD_NUMBER: _ClassVar[int]
@@ -214,6 +214,7 @@ class SubmitJobRequest(_message.Message):
     FINISH_BY_FIELD_NUMBER: _ClassVar[int]
     CLIENT_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    WAIT_FIELD_NUMBER: _ClassVar[int]
     spec: _job_pb2.JobSpec
     key: str
     plan_only: bool
@@ -224,21 +225,26 @@ class SubmitJobRequest(_message.Message):
     finish_by: _timestamp_pb2.Timestamp
     client_options: _any_pb2.Any
     request_id: str
-    def __init__(self, spec: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., key: _Optional[str] = ..., plan_only: bool = ..., keep_for: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., user: _Optional[str] = ..., uploads: _Optional[_Iterable[_Union[Upload, _Mapping]]] = ..., replaces: _Optional[str] = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., client_options: _Optional[_Union[_any_pb2.Any, _Mapping]] = ..., request_id: _Optional[str] = ...) -> None: ...
+    wait: _duration_pb2.Duration
+    def __init__(self, spec: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., key: _Optional[str] = ..., plan_only: bool = ..., keep_for: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., user: _Optional[str] = ..., uploads: _Optional[_Iterable[_Union[Upload, _Mapping]]] = ..., replaces: _Optional[str] = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., client_options: _Optional[_Union[_any_pb2.Any, _Mapping]] = ..., request_id: _Optional[str] = ..., wait: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class SubmitJobResponse(_message.Message):
-    __slots__ = ("job", "existed", "retry", "forgotten", "changes_ignored")
+    __slots__ = ("job", "existed", "retry", "forgotten", "changes_ignored", "result_header", "result")
     JOB_FIELD_NUMBER: _ClassVar[int]
     EXISTED_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
     FORGOTTEN_FIELD_NUMBER: _ClassVar[int]
     CHANGES_IGNORED_FIELD_NUMBER: _ClassVar[int]
+    RESULT_HEADER_FIELD_NUMBER: _ClassVar[int]
+    RESULT_FIELD_NUMBER: _ClassVar[int]
     job: Job
     existed: bool
     retry: RetryJobResponse
     forgotten: bool
     changes_ignored: bool
-    def __init__(self, job: _Optional[_Union[Job, _Mapping]] = ..., existed: bool = ..., retry: _Optional[_Union[RetryJobResponse, _Mapping]] = ..., forgotten: bool = ..., changes_ignored: bool = ...) -> None: ...
+    result_header: ResultHeader
+    result: bytes
+    def __init__(self, job: _Optional[_Union[Job, _Mapping]] = ..., existed: bool = ..., retry: _Optional[_Union[RetryJobResponse, _Mapping]] = ..., forgotten: bool = ..., changes_ignored: bool = ..., result_header: _Optional[_Union[ResultHeader, _Mapping]] = ..., result: _Optional[bytes] = ...) -> None: ...
 
 class SubmitLargeJobRequest(_message.Message):
     __slots__ = ("size_bytes", "data")

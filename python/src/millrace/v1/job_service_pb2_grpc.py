@@ -20,6 +20,9 @@ class JobServiceStub(object):
     of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, Append and
     ConfirmResult are always safe to repeat, and ReadResult continues after ReadResultRequest.resume_token.
 
+    If the coordinator is only busy, it returns RESOURCE_EXHAUSTED with a google.rpc.RetryInfo. Wait for at
+    least its delay, and repeat the call with exponential backoff.
+
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
     NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
     """
@@ -152,6 +155,9 @@ class JobServiceServicer(object):
     of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, Append and
     ConfirmResult are always safe to repeat, and ReadResult continues after ReadResultRequest.resume_token.
 
+    If the coordinator is only busy, it returns RESOURCE_EXHAUSTED with a google.rpc.RetryInfo. Wait for at
+    least its delay, and repeat the call with exponential backoff.
+
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
     NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
     """
@@ -164,6 +170,8 @@ class JobServiceServicer(object):
 
         Only one job can use a bookmark at a time. If another job is still using it, the call fails with
         FAILED_PRECONDITION and names that job. See also Job.earlier_job.
+
+        With SubmitJobRequest.wait, the call also waits for the job, and returns a small result.
 
         The request is limited to 1 MiB, and to about 8,000 messages or 60,000 strings in its repeated
         fields. Send larger input through SubmitJobRequest.uploads, and use SubmitLargeJob if the request is
@@ -506,6 +514,9 @@ class JobService(object):
     repeat the call on a new connection, to the named leader or to another coordinator, up to a deadline
     of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, Append and
     ConfirmResult are always safe to repeat, and ReadResult continues after ReadResultRequest.resume_token.
+
+    If the coordinator is only busy, it returns RESOURCE_EXHAUSTED with a google.rpc.RetryInfo. Wait for at
+    least its delay, and repeat the call with exponential backoff.
 
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
     NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.

@@ -7,6 +7,7 @@ import com.google.protobuf.Any;
 import com.google.protobuf.ByteString;
 import com.google.protobuf.InvalidProtocolBufferException;
 import com.google.rpc.ErrorInfo;
+import com.google.rpc.RetryInfo;
 import io.grpc.Deadline;
 import io.grpc.ManagedChannel;
 import io.grpc.ManagedChannelBuilder;
@@ -155,7 +156,11 @@ public class Invoices {
 
   /** An error without Millrace's ErrorInfo comes from the connection, whatever its status is. */
   static boolean isRetryable(StatusException error) throws InvalidProtocolBufferException {
-    for (Any detail : StatusProto.fromThrowable(error).getDetailsList()) {
+    var details = StatusProto.fromThrowable(error).getDetailsList();
+    if (details.stream().anyMatch(detail -> detail.is(RetryInfo.class))) {
+      return true; // the coordinator is busy
+    }
+    for (Any detail : details) {
       if (detail.is(ErrorInfo.class) && detail.unpack(ErrorInfo.class).getDomain().equals("millrace")) {
         return error.getStatus().getCode() == Status.Code.UNAVAILABLE;
       }

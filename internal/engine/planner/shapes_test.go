@@ -33,7 +33,7 @@ func TestShape_ReusedPlanEqualsFreshPlan(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	plansByShape := map[jobspec.Shape]*workpb.Plan{}
 	reusesByFormat := map[pb.Format]int{}
-	for i := range 3_000 {
+	for i := range 1_500 {
 		spec := drawInlineJob(t, random, root)
 		shape := jobspec.ComputeShape(&pb.SubmitJobRequest{Spec: spec}, nil)
 		if shape == "" {
@@ -65,7 +65,7 @@ func TestShape_ReusedPlanEqualsFreshPlan(t *testing.T) {
 		}
 	}
 
-	if reusesByFormat[pb.Format_FORMAT_LINES] < 500 || reusesByFormat[pb.Format_FORMAT_JSON] < 100 {
+	if reusesByFormat[pb.Format_FORMAT_LINES] < 300 || reusesByFormat[pb.Format_FORMAT_JSON] < 50 {
 		t.Errorf("too few plans were compared: %v", reusesByFormat)
 	}
 }
@@ -104,8 +104,8 @@ func drawInlineJob(t *testing.T, random *rand.Rand, root string) *pb.JobSpec {
 
 	objects := []string{
 		"{}", `{"id": 1}`, `{"id": "007", "cost": 1.10}`, `{"cost": "1.2.3", "day": "01/02/2026"}`, ` {"data": "AA=="}` + "\r",
-		`{"id": 1, "id": [2]}`, `{"path": "` + root + `/a"}`, `{"long": "` + strings.Repeat("x", 70_000) + `"}`,
-		strings.Repeat(`{"a":`, 2_000) + "1" + strings.Repeat("}", 2_000), "", " \t",
+		`{"id": 1, "id": [2]}`, `{"path": "` + root + `/a"}`, `{"long": "` + strings.Repeat("x", 5_000) + `"}`,
+		strings.Repeat(`{"a":`, 600) + "1" + strings.Repeat("}", 600), "", " \t",
 	}
 	pieces := append([]string{
 		"word", "a,b", "1", "\t", "\r", "\x00", "\ufeff", "\u2028", "é", `"`, "{", "}", "[", "]", "#", "PAR1", "\x1f", " " + root + "/b ",

@@ -15,6 +15,9 @@ const (
 	// maxQueuedBytes limits the total size of the lines that wait to be written. Audit lines have the higher limit
 	// maxQueuedAuditBytes, so that other lines can't crowd them out.
 	maxQueuedBytes, maxQueuedAuditBytes = 4 << 20, 32 << 20
+	// maxJoinedBytes limits a write that consists of several lines. It is PIPE_BUF on Linux, up to which a pipe never
+	// mixes a write with those of other processes.
+	maxJoinedBytes = 4 << 10
 	// flushStallTimeout is how long Close waits for a blocked writer to accept the next line.
 	flushStallTimeout = 2 * time.Second
 )
@@ -26,7 +29,7 @@ type LogQueue struct {
 	output         io.Writer
 	handler        queueHandler
 	unqueuedLogger *slog.Logger  // bypasses the queue; used only by writeLoop
-	lineWritten    chan struct{} // signaled after each written line, and closed after the last line
+	lineWritten    chan struct{} // signaled after each write, and closed after the last line
 
 	mu                   sync.Mutex
 	stateChanged         sync.Cond
@@ -89,16 +92,16 @@ func (q *LogQueue) Close() {
 func (q *LogQueue) writeLoop() {
 	defer close(q.lineWritten)
 	for {
-		line, dropped := q.dequeueLine()
+		lines, dropped := q.dequeueLines()
 		if dropped.total > 0 {
 			q.unqueuedLogger.Error("log lines were dropped, because the log's reader was too slow",
 				"lines", dropped.total, "audit_lines", dropped.audit)
 		}
-		if line == nil {
+		if lines == nil {
 			return
 		}
 
-		q.output.Write(line) //nolint:errcheck // only the log could report it
+		q.output.Write(lines) //nolint:errcheck // only the log could report it
 		select {
 		case q.lineWritten <- struct{}{}:
 		default:
@@ -106,9 +109,9 @@ func (q *LogQueue) writeLoop() {
 	}
 }
 
-// dequeueLine waits for a line, and returns nil after the last one. It also returns how many lines were
-// dropped since its last call.
-func (q *LogQueue) dequeueLine() (line []byte, dropped lineCount) {
+// dequeueLines waits for a line, and joins it with the following lines that are already queued and fit. It returns nil
+// after the last line. It also returns how many lines were dropped since its last call.
+func (q *LogQueue) dequeueLines() (lines []byte, dropped lineCount) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for len(q.queuedLines) == 0 && !q.closed {
@@ -119,13 +122,13 @@ func (q *LogQueue) dequeueLine() (line []byte, dropped lineCount) {
 	dropped.audit = q.droppedLines.audit - q.reportedDroppedLines.audit
 	q.reportedDroppedLines = q.droppedLines
 
-	if len(q.queuedLines) > 0 {
-		line = q.queuedLines[0]
+	for len(q.queuedLines) > 0 && (lines == nil || len(lines)+len(q.queuedLines[0]) <= maxJoinedBytes) {
+		lines = append(lines, q.queuedLines[0]...)
 		q.queuedLines[0] = nil
 		q.queuedLines = q.queuedLines[1:]
-		q.queuedBytes -= len(line)
 	}
-	return line, dropped
+	q.queuedBytes -= len(lines)
+	return lines, dropped
 }
 
 // QueueFromLogger returns the queue to which a logger writes, or nil.

@@ -64,3 +64,45 @@ func TestLogQueue_CloseDoesNotWaitForBlockedWriter(t *testing.T) {
 		q.Close()
 	})
 }
+
+// writeRecorder records each write separately.
+type writeRecorder struct {
+	unblock chan struct{}
+	writes  []string
+}
+
+func (w *writeRecorder) Write(p []byte) (int, error) {
+	<-w.unblock
+	w.writes = append(w.writes, string(p))
+	return len(p), nil
+}
+
+func TestLogQueue_JoinsWaitingLinesIntoAtomicWrites(t *testing.T) {
+	const lines = 1_000
+	w := &writeRecorder{unblock: make(chan struct{})}
+	q := NewLogQueue(w, newTextHandler)
+	for i := range lines {
+		q.Logger().Info("line", "number", i)
+	}
+	close(w.unblock)
+	q.Close()
+
+	if len(w.writes) > lines/10 {
+		t.Errorf("%d lines took %d writes", lines, len(w.writes))
+	}
+	next := 0
+	for _, written := range w.writes {
+		if len(written) > 4_096 {
+			t.Fatalf("a write has %d bytes, so a pipe may mix it with another process's lines", len(written))
+		}
+		for line := range strings.Lines(written) {
+			if !strings.HasSuffix(line, fmt.Sprintf(" number=%d\n", next)) {
+				t.Fatalf("got %q, want line %d", line, next)
+			}
+			next++
+		}
+	}
+	if next != lines {
+		t.Errorf("got %d lines, want %d", next, lines)
+	}
+}

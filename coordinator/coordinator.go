@@ -160,9 +160,9 @@ const (
 	// maxHeaderBytes is how long the headers of a call may be, in bytes.
 	maxHeaderBytes = 16 << 10
 	// grpcStreamWorkers is how many goroutines gRPC reuses for calls, to avoid growing a new stack for each call. When
-	// all of these goroutines are busy, for example with long-lived sessions, gRPC starts a new goroutine for each
-	// call.
-	grpcStreamWorkers = 16
+	// all of these goroutines are busy, for example with long-lived sessions or waiting submissions, gRPC starts a new
+	// goroutine for each call.
+	grpcStreamWorkers = 128
 )
 
 // CredentialsOption returns the option that gives this coordinator's gRPC server its credentials. It must follow

@@ -118,8 +118,16 @@ func (c *cluster) startStandby() error {
 	return err
 }
 
+// logLevel returns the processes' default level if their logs go to a file, and otherwise keeps the terminal quiet.
+func (c *cluster) logLevel() string {
+	if c.logOutput != nil {
+		return "info"
+	}
+	return "error"
+}
+
 func (c *cluster) startCoordinator(args ...string) (*exec.Cmd, map[string]string, error) {
-	return c.startProcess(append([]string{"coordinator", "--log", "error", "--store", filepath.Join(c.tempDir, "store")}, args...)...)
+	return c.startProcess(append([]string{"coordinator", "--log", c.logLevel(), "--store", filepath.Join(c.tempDir, "store")}, args...)...)
 }
 
 // addWorker starts a worker with one slot, unless the flags set --slots.
@@ -127,7 +135,7 @@ func (c *cluster) addWorker(name string, flags ...string) error {
 	if !slices.Contains(flags, "--slots") {
 		flags = append([]string{"--slots", "1"}, flags...)
 	}
-	cmd, _, err := c.startProcess(append([]string{"worker", "--log", "error", "--name", name, "--join", c.gossipAddress,
+	cmd, _, err := c.startProcess(append([]string{"worker", "--log", c.logLevel(), "--name", name, "--join", c.gossipAddress,
 		"--data-root", "/", "--allow-command", "*", "--allow-connect", "*", "--temp-dir", c.tempDir}, flags...)...)
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -208,12 +208,12 @@ func (b *bench) measureMillraceJobs(coordinatorBinary, workerBinary string) (non
 	defer c.logOutput.Close()
 
 	c.binaryPath = coordinatorBinary
-	if err := c.startLeader("127.0.0.1:0", "127.0.0.1:0", "--log", "info"); err != nil {
-		return none, err
+	if err := c.startLeader("127.0.0.1:0", "127.0.0.1:0"); err != nil {
+		return none, fmt.Errorf("%w; see %s", err, c.logOutput.Name())
 	}
 	c.binaryPath = workerBinary
-	if err := c.addWorker("w1", "--log", "info", "--slots", strconv.Itoa(peerClientCount)); err != nil {
-		return none, err
+	if err := c.addWorker("w1", "--slots", strconv.Itoa(peerClientCount)); err != nil {
+		return none, fmt.Errorf("%w; see %s", err, c.logOutput.Name())
 	}
 
 	client, err := api.Dial(c.serverAddress)

@@ -42,6 +42,9 @@ func (c *checker) checkPace(p *simProcess, orders []Order) {
 	}
 
 	pauseEndsAt := m.lastWriteAt + min(time.Duration(m.factsInLastWrite)*PausePerFact, MaxPause)
+	if pauseEndsAt < m.lastWriteAt+MinPause {
+		pauseEndsAt = 0
+	}
 	dueAt := pauseEndsAt
 	if d := m.drafts[0]; d.isSnapshotPoint {
 		dueAt = 0

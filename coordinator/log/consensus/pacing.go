@@ -9,9 +9,8 @@ import "time"
 //     can thus put its submission and its end into one entry, and the entry with its end doesn't queue behind the write
 //     of an earlier one.
 //   - Pacing. The number of facts in an entry shows how busy the leader is, so the next entry starts no sooner than
-//     PausePerFact for each of them, up to MaxPause. The pause counts from the start of the write, which means that it
-//     is usually over before a small entry is durable, and that it has no effect on a store that takes longer than
-//     MaxPause.
+//     PausePerFact for each of them, up to MaxPause. A small entry causes no pause. The pause counts from the start of
+//     the write, so it has no effect on a store that takes longer than MaxPause.
 //
 // The timers only delay the start of a write. They change neither the order of facts nor what an entry proves.
 
@@ -20,6 +19,9 @@ const (
 	MaxLinger = 5 * time.Millisecond
 	// PausePerFact is how much each fact of an entry delays the start of the next entry.
 	PausePerFact = 100 * time.Microsecond
+	// MinPause is the shortest pause that is taken at all. An idle process sleeps for at least a millisecond, so on a
+	// fast store, a shorter pause would delay a lone client by much more than its length.
+	MinPause = time.Millisecond
 	// MaxPause limits the total of these delays, and thus the latency that pacing adds under load.
 	MaxPause = 5 * time.Millisecond
 )
@@ -53,7 +55,9 @@ func (m *Machine) startLingerTimer() {
 
 // startPause starts the pause that follows the entry whose write begins now.
 func (m *Machine) startPause(d *draftEntry) {
-	m.writer.pacing.pauseEndsAt = m.now + min(time.Duration(d.factCount)*PausePerFact, MaxPause)
+	if pause := time.Duration(d.factCount) * PausePerFact; pause >= MinPause {
+		m.writer.pacing.pauseEndsAt = m.now + min(pause, MaxPause)
+	}
 }
 
 // nextWriteAt returns when the write of the oldest queued draft may start. It returns false if no draft is queued, or

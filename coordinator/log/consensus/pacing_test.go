@@ -57,6 +57,8 @@ func TestPacing_PauseGrowsWithPreviousEntry(t *testing.T) {
 		storeLatency, start time.Duration
 	}{
 		{0, fast, fast},
+		{9, fast, fast},
+		{10, fast, MinPause},
 		{20, fast, 20 * PausePerFact},
 		{10_000, fast, MaxPause},
 		{10_000, slow, slow},

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // Greedy callers never exceed the budget, and they leave a share for a new caller.

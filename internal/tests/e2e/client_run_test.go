@@ -1,3 +1,5 @@
+//go:build unix
+
 package e2e
 
 import (
@@ -21,7 +23,7 @@ func TestFailover_WaitingSubmissionsRunEachJobOnce(t *testing.T) {
 	jobs := longtest.Size(600, 2_500)
 	c, _ := newQuickEnv(t).newGatedCluster(2, "--keep-jobs", "2")
 	client := c.dialAPI()
-	ctx, cancel := context.WithTimeout(t.Context(), 5*harness.HangTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), harness.HangTimeout)
 	defer cancel()
 	newSpec := func(record string) *pb.JobSpec {
 		return &pb.JobSpec{

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/must"
@@ -80,16 +81,18 @@ func (w *testCoordinator) wantNoResult(got submitOutcome, state pb.JobState) (id
 }
 
 func TestSubmitWait_ReturnsWhatReadResultSends(t *testing.T) {
+	emptyFiles := map[pb.Format]string{pb.Format_FORMAT_ARROW: "only a schema"}
 	for name, c := range map[string]struct {
 		format  pb.Format
 		outputs []string
 	}{
-		"one batch":           {pb.Format_FORMAT_LINES, []string{"a\n"}},
-		"unterminated lines":  {pb.Format_FORMAT_LINES, []string{"a", "", "b"}},
-		"no output":           {pb.Format_FORMAT_LINES, []string{""}},
-		"CSV":                 {pb.Format_FORMAT_CSV, []string{"1\n", "2\n"}},
-		"CSV without records": {pb.Format_FORMAT_CSV, []string{""}},
-		"the largest result":  {pb.Format_FORMAT_LINES, []string{strings.Repeat("x", ledger.MaxHeldResultBytes)}},
+		"one batch":             {pb.Format_FORMAT_LINES, []string{"a\n"}},
+		"unterminated lines":    {pb.Format_FORMAT_LINES, []string{"a", "", "b"}},
+		"no output":             {pb.Format_FORMAT_LINES, []string{""}},
+		"CSV":                   {pb.Format_FORMAT_CSV, []string{"1\n", "2\n"}},
+		"CSV without records":   {pb.Format_FORMAT_CSV, []string{""}},
+		"Arrow without records": {pb.Format_FORMAT_ARROW, []string{""}},
+		"the largest result":    {pb.Format_FORMAT_LINES, []string{strings.Repeat("x", ledger.MaxHeldResultBytes)}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withCoordinator(t, Config{HasDurableLog: true}, func(w *testCoordinator) {
@@ -97,6 +100,7 @@ func TestSubmitWait_ReturnsWhatReadResultSends(t *testing.T) {
 				done := w.submitAsync(w.ctx, newWaitingRequest("r"))
 				plan := newPlan(int64(len(c.outputs)))
 				plan.ResultFormat = c.format
+				plan.EmptyResult = []byte(emptyFiles[c.format])
 				f.sendCredit(10)
 				f.reportPlan(plan)
 				for _, l := range f.nextGrants(len(c.outputs)) {
@@ -267,6 +271,42 @@ func TestSubmitWait_RepeatedRequestGetsResultOfPrunedJob(t *testing.T) {
 	}
 }
 
+// The limit on submission keys can drop a request ID at any time, but that must not run a held result's job again.
+func TestSubmitWait_HeldResultOutlivesRequestID(t *testing.T) {
+	withCoordinator(t, Config{MaxEndedJobs: 1}, func(w *testCoordinator) {
+		f := w.attach("w1", 1)
+		id := f.runWaiting(newWaitingRequest("r"), "a\n").GetJob().GetId()
+		f.runWaiting(newWaitingRequest("later"), "b\n")
+		must.Get(runOnEventLoopAsLeader(w.ctx, w.c, func(l *leader) (any, error) {
+			return nil, l.ledger.State().Apply(&facts.KeysDropped{Jobs: []uint64{1}})
+		}))
+
+		if got := w.wantResult(<-w.submitAsync(w.ctx, newWaitingRequest("r")), "a\n"); got.GetJob().GetId() != id {
+			t.Errorf("got job %s, want %s", got.GetJob().GetId(), id)
+		}
+	})
+}
+
+// A submission may begin to wait after its job has ended. These jobs have results in Arrow.
+func TestSubmitWait_JoinsArrowOutputsOfEndedJob(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		f := w.attach("w1", 1)
+		repeatSubmission := func(id string) submitOutcome {
+			requestID := must.Get(runOnEventLoopAsLeader(w.ctx, w.c, func(l *leader) (string, error) {
+				return l.ledger.State().Job(must.Get(l.idCodec.parse(id))).SubmissionKey, nil
+			}))
+			return <-w.submitAsync(w.ctx, newWaitingRequest(requestID))
+		}
+
+		id := w.runArrowJob(f, "columns", "columns").GetId()
+		w.wantResult(repeatSubmission(id), w.readResult(id))
+
+		id = w.runArrowJob(f, "columns", "other columns").GetId()
+		w.wantNoResult(repeatSubmission(id), pb.JobState_JOB_STATE_DONE)
+		w.wantError("a result that can't be joined", (<-w.readResultAsync(id)).err, api.Conflict)
+	})
+}
+
 func TestSubmitWait_RemoveJobDeletesHeldResult(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		id := w.attach("w1", 1).runWaiting(newWaitingRequest("r"), "a\n").GetJob().GetId()
@@ -390,5 +430,20 @@ func TestRun_FallsBackToReadResultForSlowJob(t *testing.T) {
 
 		_, err := w.client.Run(w.ctx, newSpec(func(s *pb.JobSpec) { s.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}} }), "")
 		w.wantError("a job with a sink", err, api.Invalid)
+	})
+}
+
+func TestRun_SendsUploads(t *testing.T) {
+	files := writeUploadFiles(t, "content")
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		ran := make(chan readOutcome, 1)
+		go func() {
+			data, err := w.client.Run(w.ctx, newSpec(withoutSource), "", api.With(files))
+			ran <- readOutcome{string(data), err}
+		}()
+		w.attach("w1", 1).finishNextJob("a\n")
+		if got := <-ran; got != (readOutcome{"a\n", nil}) {
+			t.Errorf("Run returned %v", got)
+		}
 	})
 }

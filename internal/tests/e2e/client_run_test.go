@@ -5,8 +5,10 @@ package e2e
 import (
 	"context"
 	"fmt"
+	"io"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 
 	"github.com/millrace/millrace/api"
@@ -62,5 +64,41 @@ func TestFailover_WaitingSubmissionsRunEachJobOnce(t *testing.T) {
 	next := must.Get(client.Submit(ctx, newSpec("next"), "", api.ReadOnce())).GetId()
 	if want := fmt.Sprint("-", jobs+1); next[len(next)-len(want):] != want {
 		t.Errorf("the job after %d others has the ID %s", jobs, next)
+	}
+}
+
+// A frozen coordinator finds thousands of reads in its socket when it wakes up, as a new leader does. The reads use the
+// generated stub, which repeats nothing.
+func TestFailover_BurstOfReadsIsNotRefused(t *testing.T) {
+	const reads = 3_000
+	c, g := newQuickEnv(t).newGatedCluster(1, "--max-memory", "2GiB", "--lease", "10m")
+	id := c.submitGatedJob("line", 1)
+	held := g.nextCall()
+	client := c.dialAPI()
+	must.Get(client.Get(t.Context(), id))
+
+	must.OK(t, c.coordinator.cmd.Process.Signal(syscall.SIGSTOP))
+	var streams []pb.JobService_ReadResultClient
+	for range reads {
+		streams = append(streams, must.Get(pb.NewJobServiceClient(client.Conn()).ReadResult(t.Context(), &pb.ReadResultRequest{Id: id})))
+	}
+	must.OK(t, c.coordinator.cmd.Process.Signal(syscall.SIGCONT))
+	must.Get(client.Get(t.Context(), id)) // this call follows the reads, so they arrive before the job ends
+	held.pass()
+
+	outcomes := map[string]int{}
+	for _, stream := range streams {
+		result := ""
+		chunk, err := stream.Recv()
+		for ; err == nil; chunk, err = stream.Recv() {
+			result += string(chunk.GetData())
+		}
+		if err != io.EOF {
+			result = err.Error()
+		}
+		outcomes[result]++
+	}
+	if outcomes[numberedLines("line", 1)[0]+"\n"] != reads {
+		t.Errorf("got the outcomes %v, want only results", outcomes)
 	}
 }

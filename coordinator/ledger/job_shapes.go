@@ -46,6 +46,8 @@ func (j *job) shapeKey() shapeKey { return shapeKey{j.Settings.User, j.shape} }
 type cachedShape struct {
 	plan  *workpb.Plan // shared by the jobs, and never modified
 	bytes int
+	// batchTime is the duration of the latest batch that covered a job's whole input, or 0 if there was none.
+	batchTime model.Duration
 }
 
 // shapeCache holds the shapes that the current set of workers has planned.
@@ -130,4 +132,25 @@ func (l *Ledger) tryReusePlan(batch *batch, worker *workers.Worker) bool {
 func hasProcessorsForPlan(worker *workers.Worker, plan *workpb.Plan) bool {
 	isMissing := func(processor string) bool { return !hasProcessor(worker, processor) }
 	return !slices.ContainsFunc(plan.Stages, func(s *workpb.StagePlan) bool { return slices.ContainsFunc(s.Requires, isMissing) })
+}
+
+// recordShapeBatchTime is called when a batch has succeeded.
+func (l *Ledger) recordShapeBatchTime(batch *batch, outcome *workpb.Outcome) {
+	if shape := l.findShape(batch.stage.job); shape != nil && batch.stage.readsSource() && batch.coversWholeStageInput() {
+		shape.batchTime = max(outcome.Elapsed.AsDuration(), 1)
+	}
+}
+
+// durationExpectedFromShape estimates the duration of a job's first batch from the earlier jobs of its shape, or returns
+// 0. A job of one batch never has a speed of its own, so it could otherwise not be queued at a busy worker, and each slot
+// would be idle for a round trip between two jobs. The estimate also applies to the job's planning, which is the step at
+// which the worker is offered the job.
+func (l *Ledger) durationExpectedFromShape(batch *batch) model.Duration {
+	job := batch.stage.job
+	shape := l.findShape(job)
+	// A batch that must not run twice counts as started while it is queued, so a worker's crash would fail its job.
+	if shape == nil || job.hasBeenCharged || batch.isAtMostOnce() {
+		return 0
+	}
+	return shape.batchTime
 }

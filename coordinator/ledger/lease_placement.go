@@ -197,7 +197,7 @@ func (l *Ledger) explainUnavailableWorker(batch *batch, worker *workers.Worker) 
 // is never queued, because it could then start right before the next one.
 func (l *Ledger) mayQueueAtBusyWorker(batch *batch, worker *workers.Worker) bool {
 	load := l.loadsByWorker[worker]
-	if load.isLeaseQueueingPaused || load.streamDriverCount > 0 || !batch.isShortEnoughToQueue(worker) || batch.stage.batchDelay() > 0 {
+	if load.isLeaseQueueingPaused || load.streamDriverCount > 0 || !l.isShortEnoughToQueue(batch, worker) || batch.stage.batchDelay() > 0 {
 		return false
 	}
 	if slices.ContainsFunc(load.leases, batch.stage.job.fairShare.outranks) {
@@ -209,9 +209,12 @@ func (l *Ledger) mayQueueAtBusyWorker(batch *batch, worker *workers.Worker) bool
 
 // isShortEnoughToQueue reports whether a batch is short enough to be queued at a busy worker. Long batches wait at the
 // coordinator instead, where the next free slot on any worker can take them.
-func (b *batch) isShortEnoughToQueue(worker *workers.Worker) bool {
-	d := b.estimatedDuration(worker)
-	return d > 0 && d <= worker.MaxPrefetchDuration && !b.mayShareSlot()
+func (l *Ledger) isShortEnoughToQueue(batch *batch, worker *workers.Worker) bool {
+	d := batch.estimatedDuration(worker)
+	if d == 0 {
+		d = l.durationExpectedFromShape(batch)
+	}
+	return d > 0 && d <= worker.MaxPrefetchDuration && !batch.mayShareSlot()
 }
 
 // hasNonDriverLeases reports whether a worker has a lease other than a stream's driver.

@@ -105,6 +105,7 @@ func (l *Ledger) recordSuccessfulAttempt(stage *stage, lease *lease, worker *wor
 		stage.totalWorkTime += workTime
 		stage.totalSharedNetworkWait += min(sharedNetworkWaitTime(outcome.NetworkWait), workTime)
 		l.recordBatchCost(stage, lease, outcome)
+		l.recordShapeBatchTime(lease.batch, outcome)
 	}
 
 	l.fleet.RecordSuccess(worker)

@@ -6,6 +6,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/resources"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -18,6 +19,7 @@ const endlessRecordCount = 10_000
 
 type workloadJob struct {
 	settings *facts.JobSettings
+	shape    jobspec.Shape
 	input    *workpb.Fragment
 	stages   []*workloadStage
 	onEnd    func() // may be nil

@@ -76,7 +76,7 @@ func (w *workloadWorld) submit(j *workloadJob) *workloadJob {
 	w.jobs = append(w.jobs, j)
 	j.id = model.JobID(len(w.jobs))
 	j.submittedAt = w.now
-	w.stepLedger(ledger.JobSubmitted{Settings: j.settings, FirstStepNeeds: j.stages[0].needs()})
+	w.stepLedger(ledger.JobSubmitted{Settings: j.settings, FirstStepNeeds: j.stages[0].needs(), Shape: j.shape})
 	return j
 }
 

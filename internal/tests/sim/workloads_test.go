@@ -156,6 +156,19 @@ var workloads = []namedWorkload{
 		}
 		return []figure{secondsFigure("time", w.now), secondsFigure("longest time without a slow item", longest)}
 	}},
+	{"small jobs of one shape", func(w *workloadWorld) []figure {
+		w.addWorkers(2, workers.Hello{Slots: 2})
+		start := w.now
+		for range 2000 {
+			j := itemJob(1, time.Millisecond)
+			j.shape = "one item"
+			w.submit(j)
+		}
+		for _, j := range w.jobs {
+			w.await(j)
+		}
+		return []figure{secondsFigure("time", w.now-start)}
+	}},
 	{"items during an outage", func(w *workloadWorld) []figure {
 		w.addWorkers(2, workers.Hello{Slots: 8})
 		w.serviceOutage = timeInterval{10 * time.Second, 2 * time.Minute}

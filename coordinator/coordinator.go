@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
@@ -159,10 +160,16 @@ const (
 	// maxHeaderBytes is how long the headers of a call may be, in bytes.
 	maxHeaderBytes = 16 << 10
 	// grpcStreamWorkers is how many goroutines gRPC reuses for calls, to avoid growing a new stack for each call. When
-	// all of these goroutines are busy, for example with long-lived sessions, gRPC starts a new goroutine for each
-	// call.
-	grpcStreamWorkers = 16
+	// all of these goroutines are busy, for example with long-lived sessions or waiting submissions, gRPC starts a new
+	// goroutine for each call.
+	grpcStreamWorkers = 128
 )
+
+// CredentialsOption returns the option that gives this coordinator's gRPC server its credentials. It must follow
+// ServerOptions.
+func (c *Coordinator) CredentialsOption(creds credentials.TransportCredentials) grpc.ServerOption {
+	return grpc.Creds(c.admissionGate.MeterCredentials(creds))
+}
 
 // ServerOptions returns the options that this coordinator's gRPC server needs: admission control,
 // message sizes, windows and keepalive.

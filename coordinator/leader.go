@@ -75,7 +75,8 @@ type leader struct {
 	sessionRefusalLogLimit connlimit.LogLimiter     // limits log lines, since a refused worker keeps retrying
 	gossipMembers          map[string]gossip.Member // shared with eventLoop
 
-	jobs map[model.JobID]*jobEntry
+	jobs               map[model.JobID]*jobEntry
+	waitingSubmissions map[model.JobID][]*submissionWait
 	// Limits for streams that watch jobs, read results and upload files.
 	watcherBudget, readerBudget, uploaderBudget *admission.Budget
 }
@@ -98,6 +99,8 @@ func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 		workerInfos:      workerTable{},
 		gossipMembers:    loop.gossipMembers,
 		jobs:             make(map[model.JobID]*jobEntry),
+
+		waitingSubmissions: make(map[model.JobID][]*submissionWait),
 
 		watcherBudget:  admission.NewBudget(int64(config.MaxJobWatchers), "too many calls watch or wait for jobs"),
 		readerBudget:   admission.NewBudget(int64(config.MaxResultReaders), "too many calls read results"),
@@ -181,6 +184,12 @@ func (l *leader) StepLedger(event ledger.Event) ledger.Decision {
 		l.wakeTimer.Reset(max(0, decision.WakeAt.Sub(l.now)))
 	}
 	return decision
+}
+
+// IsJobFollowed reports whether a client's stream waits for changes to a job.
+func (l *leader) IsJobFollowed(id model.JobID) bool {
+	j := l.jobs[id]
+	return j != nil && (len(j.subscribers) > 0 || len(j.watchers.streams) > 0)
 }
 
 // flushLogAndSessions ends a round of the event loop: it starts the log write and sends the workers' messages.

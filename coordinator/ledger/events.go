@@ -5,6 +5,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/resources"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -30,13 +31,25 @@ type (
 		PlanOnly bool
 		// FirstStepNeeds has the cores and the memory that the job's first step asks for.
 		FirstStepNeeds resources.Totals
+		// Shape is equal for jobs that can use each other's plan. It is empty if the job needs its own; see job_shapes.go.
+		Shape jobspec.Shape
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte
 		// RetryFirst is set if an unfinished earlier job should be continued first (see
 		// State.FindResumableJobForBookmark). It is the request to retry that job.
 		RetryFirst *JobRetried
+		// WaitsForJob is set if a SubmissionWaitBegan will follow.
+		WaitsForJob bool
 	}
+	// SubmissionWaitBegan reports that an accepted submission waits for its job, which may have ended or be forgotten.
+	// Unless the wait is abandoned, an AnswerWaitingSubmissions follows. User and Key are those of the submission.
+	SubmissionWaitBegan struct {
+		Job       model.JobID
+		User, Key string
+	}
+	// SubmissionWaitAbandoned reports that an unanswered submission no longer waits for its job.
+	SubmissionWaitAbandoned struct{ Job model.JobID }
 	// UploadProgressed reports that a client is uploading files of a job.
 	UploadProgressed struct{ Job model.JobID }
 	// FilesUploaded reports that a client has uploaded all files of a job.

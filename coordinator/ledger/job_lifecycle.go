@@ -342,6 +342,7 @@ func (l *Ledger) releaseEndedJob(job *job) {
 	l.cancelAllBatches(job, "the job has ended")
 	delete(l.liveJobs, job.ID)
 	l.archiveJobHistory(job)
+	l.forgetShapeIfFailed(job)
 	l.counters.countEndedJob(job.ClientVisibleState())
 
 	l.requeueJob(job) // removes the job from its queue, now that it isn't live
@@ -358,6 +359,7 @@ func (l *Ledger) releaseEndedJob(job *job) {
 	l.spillEndedJobOutputs(job.Job)
 	l.scheduleJobExpiry(l.defaultJobExpiry(job.Job))
 	l.adjustPrunableJobCount(job.Job, 1)
+	l.answerWaitingSubmissions(job.Job)
 	l.pruneEndedJobs()
 
 	l.maybeSweepOrphanedTimers()

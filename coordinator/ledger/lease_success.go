@@ -66,6 +66,7 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 			return
 		}
 		l.takeOverBookmark(job)
+		l.rememberPlan(job, outcome.Plan)
 	}
 	if lease != nil {
 		l.warnOfPassedOverWorkers(job, lease.batch.ineligibilities, worker)
@@ -104,6 +105,7 @@ func (l *Ledger) recordSuccessfulAttempt(stage *stage, lease *lease, worker *wor
 		stage.totalWorkTime += workTime
 		stage.totalSharedNetworkWait += min(sharedNetworkWaitTime(outcome.NetworkWait), workTime)
 		l.recordBatchCost(stage, lease, outcome)
+		l.recordShapeBatchTime(lease.batch, outcome)
 	}
 
 	l.fleet.RecordSuccess(worker)

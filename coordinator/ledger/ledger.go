@@ -62,11 +62,18 @@ type Ledger struct {
 	// forgotten.
 	bottlenecksByJob map[model.JobID]bottleneck.Findings
 
+	shapes shapeCache // see job_shapes.go
+
 	// queueSpillsInProgress counts the unfinished spills of streams' queues. A key has only a job and a stage.
 	queueSpillsInProgress map[model.Range]int
 
 	// storeFullUntil is the time up to which the store counts as full; see evictJobsPastRetention.
 	storeFullUntil model.Time
+
+	// These fields belong to job_held_results.go.
+	waitingSubmissionCountByJob map[model.JobID]int // no entry for 0
+	isHeldResultExpiryScheduled bool
+	termStartedAt               model.Time
 
 	timers           timerHeap
 	nextJobExpiryAt  model.Time // the time of the next forgetExpiredJobs
@@ -120,6 +127,8 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 		workerGroupsByKey:           map[string]*workerGroup{},
 		jobsWithFailedAttempts:      map[model.JobID]bool{},
 		jobMemory:                   newJobMemoryUsage(0),
+		waitingSubmissionCountByJob: map[model.JobID]int{},
+		termStartedAt:               at,
 		readerCountByJob:            map[model.JobID]int{},
 		queueSpillsInProgress:       map[model.Range]int{},
 	}
@@ -162,6 +171,7 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 
 	// Clean up what can't have survived the previous leader.
 	l.closeReadersFromPreviousTerm()
+	l.scheduleHeldResultExpiry()
 	if cfg.InProcessWorker {
 		for _, id := range slices.Sorted(maps.Keys(l.liveJobs)) {
 			l.endInterruptedLocalJob(l.liveJobs[id])
@@ -212,6 +222,7 @@ func (l *Ledger) beginStep(at model.Time, seed uint64) {
 	}
 	l.initialDecision = Decision{}
 	l.lastNotifiedJob = 0
+	l.shapes.reusesInStep = 0
 
 	l.recordPauseIfLate(at)
 
@@ -278,6 +289,10 @@ func (l *Ledger) handleEvent(e Event) {
 		} else {
 			l.setResponse(e.Job, code)
 		}
+	case SubmissionWaitBegan:
+		l.handleSubmissionWaitBegan(e)
+	case SubmissionWaitAbandoned:
+		l.handleSubmissionWaitAbandoned(e)
 	case ReaderOpened:
 		l.handleReaderOpened(e)
 	case ReaderClosed:

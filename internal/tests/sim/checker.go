@@ -58,6 +58,8 @@ type checker struct {
 	unackedOutcomes      map[session.Fence]*workpb.Outcome // outcomes that are not acknowledged yet
 	inputChunksByAttempt map[uint64][][]outputChunk        // by attempt ID: the chunks that each read of the stage has received
 
+	shapes shapeModel
+
 	failedItemByFence   map[model.Fence]failedItem
 	newestDriverByRange map[model.Range]uint64 // the highest attempt ID that has started for each batch of a stream
 }
@@ -83,6 +85,7 @@ type jobModel struct {
 	blamedCrashCount    int        // the number of worker crashes that were blamed on the job
 	expiresAt           model.Time // when the ended job may be deleted
 	hasOutcomeBeenRead  bool       // its client has been sent the end of a result, or a failure
+	wasResultHeld       bool       // the log has had a copy of the result for a waiting submission
 	isRemovalRequested  bool       // its client has asked to remove it
 	hasOpenResultReader bool       // its client has begun a slow read, and not finished it
 	exceededInputLimit  bool       // when it ended, its current stage read more than MaxOutputsReadPerStage outputs
@@ -234,6 +237,7 @@ func (ck *checker) checkFact(f state.Fact) {
 	if j := ck.jobs[id]; j != nil && j.def.queues != nil {
 		j.def.queues.checkFact(f, ck.durableState.Job(id))
 	}
+	ck.expireReusablePlans(f)
 
 	switch f := f.(type) {
 	case *facts.WorkerJoined:
@@ -280,6 +284,8 @@ func (ck *checker) checkFact(f state.Fact) {
 			j.rollBackRetry()
 		}
 		ck.checkJobEnd(id)
+	case *facts.ResultHeld:
+		ck.checkResultHeld(f)
 	case *facts.JobForgotten:
 		switch j, pruned := ck.jobs[id], len(ck.jobs) > ck.w.params.ledger.MaxEndedJobs; {
 		// A job may be forgotten early if its client has removed it. If too many jobs have ended, it may also be

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
@@ -30,6 +31,9 @@ type jobDef struct {
 	settings      *facts.JobSettings
 	planOnly      bool
 	plan          *workpb.Plan // the plan, before an attempt gives it a unique name
+
+	// shape is equal for jobs with the same plan and settings. It is empty outside SetupShapes.
+	shape jobspec.Shape
 
 	calls    callsDef
 	itemKind itemKind
@@ -141,6 +145,9 @@ func (w *world) drawJob(n int) *jobDef {
 
 	d.settings = w.drawSettings()
 	d.settings.AwaitsReader = w.chance(0.5)
+	if d.prefersToWait() && d.recordCount%3 == 0 { // the job is forgotten while its result is still held
+		d.settings.Retention = model.DurationOrNil(time.Second)
+	}
 	d.plan = &workpb.Plan{Fragments: w.drawFragments(d.recordCount), Stages: w.drawStages(d)}
 	if w.chance(0.35) {
 		w.addCallStage(d)

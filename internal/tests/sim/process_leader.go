@@ -35,10 +35,14 @@ type leader struct {
 	orderedRepairs         []ledger.RepairOutput // all that this leader has ordered
 	timerGeneration        int                   // the number of timers set so far; only the latest timer fires
 
+	submissionWaitsByJob map[model.JobID][]*submissionWait
+
 	termStartedAt      model.Time
 	lastInheritedJobID model.JobID
 	// permitsUsedUpAt holds, for each step, the time at which its granted permits would be used up at the step's rate.
 	permitsUsedUpAt map[rateLimitedStep]model.Time
+
+	pace paceModel
 
 	nextWorkerCheckAt simTime // see worldParams.workerCheckInterval
 }
@@ -58,6 +62,7 @@ func (c *coordinator) becomeLeader(term model.Term) {
 	}
 
 	l.leaseRenewedAtByWorker = map[model.WorkerID]leaseRenewal{}
+	l.submissionWaitsByJob = map[model.JobID][]*submissionWait{}
 	l.inheritance = inherited
 	l.slotOwningLeases = slotOwningLeases{}
 	l.retryModelsByJob = map[model.JobID]*retryModel{}
@@ -78,6 +83,7 @@ func (c *coordinator) becomeLeader(term model.Term) {
 func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 	l.w.trace("%s < %s", l.name, traceFormatter{e})
 	drivers := l.driverLeases()
+	heldResults := slices.Clone(l.ledger.State().HeldResults)
 	d := l.ledger.Step(l.clock(), l.w.Uint64(), e)
 	if l.w.decisionDigest != nil {
 		l.w.decisionDigest.encode(reflect.ValueOf(d))
@@ -87,10 +93,12 @@ func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 	}
 
 	l.recordLeaseRenewals(d.Orders)
+	l.pace.recordDecision(&d, l.w.now)
 	l.inheritance.applyEvent(e)
 	l.slotOwningLeases.applyEvent(e)
 
 	l.w.checker.checkDecision(l, &d)
+	l.w.checker.checkHeldResultExpiry(l, heldResults, e)
 	l.w.checker.checkStreamLeases(l, drivers, e, &d)
 	l.w.checker.checkRetryPolicy(l, e, &d)
 	for _, o := range d.Orders {
@@ -129,6 +137,9 @@ func (l *leader) recordLeaseRenewals(orders []ledger.Order) {
 	}
 }
 
+// IsJobFollowed reports false, because the simulated clients poll, and no change to a job wakes them.
+func (l *leader) IsJobFollowed(model.JobID) bool { return false }
+
 // flushToLog starts the log write for new facts and deferred orders.
 func (l *leader) flushToLog() {
 	l.dispatcher.FlushDeferredOrders()
@@ -153,6 +164,7 @@ func (l *leader) scheduleWake(at model.Time) {
 func (l *leader) ExecuteOrder(o ledger.Order) {
 	l.w.trace("%s > %s", l.name, traceFormatter{o})
 	l.w.eventCounts[reflect.TypeOf(o).Name()]++
+	l.pace.recordExecutedOrder(o)
 	switch o := o.(type) {
 	case ledger.Grant:
 		l.sendGrant(o)
@@ -189,6 +201,8 @@ func (l *leader) ExecuteOrder(o ledger.Order) {
 		if to := l.connsByWorker[o.Worker]; to != nil {
 			to.runAtWorker(func() { to.worker.dropLocalOutputs(o.Objects...) })
 		}
+	case ledger.AnswerWaitingSubmissions:
+		l.answerWaitingSubmissions(o)
 	case ledger.DrainWorker:
 		l.sendToWorker(o.Worker, o.Session, session.CoordinatorResponse{ShouldDrain: true, DrainGracePeriod: o.Timeout})
 	default:
@@ -294,6 +308,10 @@ func (c *coordinator) handleClientRequest(e ledger.Event, reply func(ledger.Resp
 		return
 	}
 
+	if s, is := e.(ledger.JobSubmitted); is && s.WaitsForJob && (response.Code == ledger.ResponseOK || response.AlreadyExisted) {
+		c.leader.beginSubmissionWait(s, *response, reply)
+		return
+	}
 	c.whenDurable(func() {
 		c.w.checker.checkAcceptedJobIsDurable(*response)
 		reply(*response)
@@ -302,6 +320,6 @@ func (c *coordinator) handleClientRequest(e ledger.Event, reply func(ledger.Resp
 
 // whenDurable calls a function once all facts so far are durable.
 func (c *coordinator) whenDurable(do func()) {
-	c.leader.dispatcher.WhenDurable(do)
+	c.leader.dispatcher.WhenDurable(c.leader.pace.trackReply(do))
 	c.leader.flushToLog()
 }

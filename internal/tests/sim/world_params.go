@@ -58,6 +58,9 @@ func (w *world) drawParams() worldParams {
 		maxStoreLatency:       w.randDuration(time.Microsecond, 20*time.Millisecond),
 		bytesBetweenSnapshots: w.randInt(0, 20_000), faultsEndAt: w.randDuration(20*time.Second, 60*time.Second),
 	}
+	if p.maxStoreLatency < 3*time.Millisecond { // only a very fast store makes the leader pause between entries
+		p.maxStoreLatency /= 30
+	}
 	if w.chance(0.03) {
 		p.outputPaddingBytes = 60 << 10
 		p.objectOutputChance = 0
@@ -171,6 +174,7 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	if w.chance(0.2) {
 		c.MaxLiveJobs = w.randInt(1, 4)
 		c.MaxEndedJobs = w.randInt(5, 9)
+		c.MaxHeldResultMemoryBytes = 80 << 10 // a user who has a held result can submit no job that waits
 	}
 	return c
 }

@@ -31,7 +31,9 @@ func runOnEventLoop[T any](ctx context.Context, l *leader, f func() (T, error)) 
 
 // runOnEventLoopUnlessAnsweredLater is like runOnEventLoop, but skips step 3 if isAnsweredLater is true for f's result.
 // The caller must then wait for the log by other means before it shows anything to its client.
-func runOnEventLoopUnlessAnsweredLater[T any](ctx context.Context, l *leader, isAnsweredLater func(T) bool, f func() (T, error)) (T, error) {
+func runOnEventLoopUnlessAnsweredLater[T any](
+	ctx context.Context, l *leader, isAnsweredLater func(T) bool, f func() (T, error),
+) (T, error) {
 	return enqueueAndAwait(ctx, l, l.enqueueForClient, isAnsweredLater, f)
 }
 

@@ -122,7 +122,7 @@
 //
 // # Files and subpackages
 //
-//	job_             a job's life: requests, keys, limits, restarts, results and expiry
+//	job_             a job's life: requests, keys, limits, reused plans, restarts, results and expiry
 //	stage_           which stages are open, and their roles, inputs, merges and pipelines
 //	lease_           which batch a worker gets, and how a lease ends: outcomes, expiry, preemption, speculation
 //	fail_            what follows a failure: retries, blame, bad records, crashes and lost workers

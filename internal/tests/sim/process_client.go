@@ -76,7 +76,6 @@ func (c *client) requestWithRetries(e ledger.Event, done func(ledger.Response)) 
 func (c *client) submitJob() {
 	e := ledger.JobSubmitted{
 		Key: c.def.submissionKey, Settings: model.ShallowCopy(c.def.settings), Spec: c.encodedSpec(), PlanOnly: c.def.planOnly,
-		Shape: c.def.shape,
 	}
 	if c.hasUploads() {
 		e.Uploads = c.encodedSpec()
@@ -85,6 +84,7 @@ func (c *client) submitJob() {
 		e.Settings.ReplacedJob = uint64(old.ID)
 		e.Settings.WriterJob = cmp.Or(old.Settings.WriterJob, uint64(old.ID))
 	}
+	e.Shape = c.def.shape
 	c.requestWithRetries(e, c.handleSubmitResponse)
 }
 

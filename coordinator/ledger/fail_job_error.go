@@ -111,7 +111,7 @@ func (l *Ledger) firstLoggedFailure(batch *batch) *state.RangeFailure {
 
 	isQuotedInReason := func(c model.OutcomeClass) bool { return model.IsWorkerSpecificFailure(c) && !l.cfg.InProcessWorker }
 	switch last := batch.lastErr.class; {
-	case verdict.PolicyByClass[last].FailsJob, last == model.ClassCrashed, batch.isIndivisible:
+	case verdict.PolicyByClass[last].FailsJob, last == model.ClassCrashed, last == model.ClassExpired, batch.isIndivisible:
 		// The last error is final, or names the bad record.
 		return nil
 	case last == model.ClassUnavailable, last == model.ClassDiskFull:

@@ -29,12 +29,7 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 	settings.User = user
 	settings.Groups = groups
 	settings.DefaultTitle = SummarizeSpec(r.GetSpec())
-	// Jobs are compared by their identities only if they share a key, an output or a bookmark. A job with a shape has
-	// neither of the last two, and is so small that computing and logging an identity is a noticeable part of its cost.
-	shape := jobspec.ComputeShape(r, groups)
-	if shape == "" || r.GetKey() != "" {
-		settings.Identity = jobspec.ComputeIdentity(r, client)
-	}
+	settings.Identity = jobspec.ComputeIdentity(r, client)
 	settings.NoAsyncFunctions = client.GetNoAsyncFunctions()
 	settings.CanReread = client.GetCanReread()
 	settings.ReplacesFile = client.GetReplacesFile()
@@ -68,7 +63,7 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 		Spec:           model.MustMarshal(r.GetSpec()),
 		PlanOnly:       r.GetPlanOnly(),
 		FirstStepNeeds: firstStepNeeds,
-		Shape:          shape,
+		Shape:          jobspec.ComputeShape(r, groups),
 		Uploads:        encodeUploads(r.GetUploads()),
 	}
 }

@@ -46,6 +46,7 @@ type Fact struct {
 	//	*Fact_LeaseHighWaterSet
 	//	*Fact_RangeDone
 	//	*Fact_RangeFailed
+	//	*Fact_FailureAmended
 	//	*Fact_OutputsPacked
 	//	*Fact_ResultRead
 	//	*Fact_JobEnded
@@ -188,6 +189,15 @@ func (x *Fact) GetRangeFailed() *RangeFailed {
 	if x != nil {
 		if x, ok := x.Change.(*Fact_RangeFailed); ok {
 			return x.RangeFailed
+		}
+	}
+	return nil
+}
+
+func (x *Fact) GetFailureAmended() *FailureAmended {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_FailureAmended); ok {
+			return x.FailureAmended
 		}
 	}
 	return nil
@@ -449,6 +459,10 @@ type Fact_RangeFailed struct {
 	RangeFailed *RangeFailed `protobuf:"bytes,9,opt,name=range_failed,json=rangeFailed,oneof"`
 }
 
+type Fact_FailureAmended struct {
+	FailureAmended *FailureAmended `protobuf:"bytes,60,opt,name=failure_amended,json=failureAmended,oneof"`
+}
+
 type Fact_OutputsPacked struct {
 	OutputsPacked *OutputsPacked `protobuf:"bytes,10,opt,name=outputs_packed,json=outputsPacked,oneof"`
 }
@@ -562,6 +576,8 @@ func (*Fact_LeaseHighWaterSet) isFact_Change() {}
 func (*Fact_RangeDone) isFact_Change() {}
 
 func (*Fact_RangeFailed) isFact_Change() {}
+
+func (*Fact_FailureAmended) isFact_Change() {}
 
 func (*Fact_OutputsPacked) isFact_Change() {}
 
@@ -1905,7 +1921,7 @@ func (x *RangeDone) GetLateDeadLetters() int64 {
 	return 0
 }
 
-// RangeFailed: an attempt failed.
+// RangeFailed: an attempt failed, or was lost.
 type RangeFailed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The attempt's lease, if its worker reported the failure.
@@ -1924,9 +1940,25 @@ type RangeFailed struct {
 	// The range is one record, which waits for this retry.
 	PostponedRetry *workv1.PostponedRetry `protobuf:"bytes,240,opt,name=postponed_retry,json=postponedRetry" json:"postponed_retry,omitempty"`
 	// As in Outcome.
-	CallRetries   uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CallRetries uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
+	// The lease's kind. Version 0.1.0 wrote neither this field nor the following ones.
+	Kind   millracev1.LeaseKind `protobuf:"varint,8,opt,name=kind,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
+	At     int64                `protobuf:"varint,9,opt,name=at" json:"at,omitempty"`
+	Worker string               `protobuf:"bytes,10,opt,name=worker" json:"worker,omitempty"`
+	// As in Lease.
+	Attempt uint32 `protobuf:"varint,11,opt,name=attempt" json:"attempt,omitempty"`
+	// What has happened, if there is no `detail` to say so.
+	Reason string `protobuf:"bytes,12,opt,name=reason" json:"reason,omitempty"`
+	// The batch may run only once, and has done so.
+	EndsOnlyAttempt bool `protobuf:"varint,13,opt,name=ends_only_attempt,json=endsOnlyAttempt" json:"ends_only_attempt,omitempty"`
+	// The stage is paused for an outage, which is the likely cause of this failure.
+	DuringOutage bool `protobuf:"varint,14,opt,name=during_outage,json=duringOutage" json:"during_outage,omitempty"`
+	// The job is about to fail because of this error.
+	FailsJob bool `protobuf:"varint,15,opt,name=fails_job,json=failsJob" json:"fails_job,omitempty"`
+	// If the batch has run out of memory although it had a whole worker: the size of that memory.
+	InsufficientMemoryBytes int64 `protobuf:"varint,16,opt,name=insufficient_memory_bytes,json=insufficientMemoryBytes" json:"insufficient_memory_bytes,omitempty"`
+	unknownFields           protoimpl.UnknownFields
+	sizeCache               protoimpl.SizeCache
 }
 
 func (x *RangeFailed) Reset() {
@@ -2022,6 +2054,177 @@ func (x *RangeFailed) GetCallRetries() uint32 {
 	return 0
 }
 
+func (x *RangeFailed) GetKind() millracev1.LeaseKind {
+	if x != nil {
+		return x.Kind
+	}
+	return millracev1.LeaseKind(0)
+}
+
+func (x *RangeFailed) GetAt() int64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
+}
+
+func (x *RangeFailed) GetWorker() string {
+	if x != nil {
+		return x.Worker
+	}
+	return ""
+}
+
+func (x *RangeFailed) GetAttempt() uint32 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
+}
+
+func (x *RangeFailed) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *RangeFailed) GetEndsOnlyAttempt() bool {
+	if x != nil {
+		return x.EndsOnlyAttempt
+	}
+	return false
+}
+
+func (x *RangeFailed) GetDuringOutage() bool {
+	if x != nil {
+		return x.DuringOutage
+	}
+	return false
+}
+
+func (x *RangeFailed) GetFailsJob() bool {
+	if x != nil {
+		return x.FailsJob
+	}
+	return false
+}
+
+func (x *RangeFailed) GetInsufficientMemoryBytes() int64 {
+	if x != nil {
+		return x.InsufficientMemoryBytes
+	}
+	return 0
+}
+
+// FailureAmended: the ledger has drawn a conclusion about a failed range, without another failed attempt.
+type FailureAmended struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Range *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
+	// The batch has run out of memory, and gets all of a worker's slots from now on.
+	NeedsAllSlots bool `protobuf:"varint,2,opt,name=needs_all_slots,json=needsAllSlots" json:"needs_all_slots,omitempty"`
+	// The batch has run alone for long without a crash, and may share a worker again.
+	EndsIsolation bool `protobuf:"varint,3,opt,name=ends_isolation,json=endsIsolation" json:"ends_isolation,omitempty"`
+	// A worker has found no place at which to split the batch.
+	IsIndivisible bool `protobuf:"varint,4,opt,name=is_indivisible,json=isIndivisible" json:"is_indivisible,omitempty"`
+	// The batch has lost too many workers, and may not start again.
+	IsGivenUp bool `protobuf:"varint,5,opt,name=is_given_up,json=isGivenUp" json:"is_given_up,omitempty"`
+	// With `is_given_up`: the batch is one item, which counts as failed with the error in `detail`.
+	FailsItem bool `protobuf:"varint,6,opt,name=fails_item,json=failsItem" json:"fails_item,omitempty"`
+	// If present, an error that describes the failure better than the recorded one.
+	Detail *millracev1.Failure `protobuf:"bytes,7,opt,name=detail" json:"detail,omitempty"`
+	// If not 0, the range now ends here, because its worker has returned the other records.
+	ShortenedTo   int64 `protobuf:"varint,8,opt,name=shortened_to,json=shortenedTo" json:"shortened_to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailureAmended) Reset() {
+	*x = FailureAmended{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailureAmended) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailureAmended) ProtoMessage() {}
+
+func (x *FailureAmended) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailureAmended.ProtoReflect.Descriptor instead.
+func (*FailureAmended) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *FailureAmended) GetRange() *millracev1.Range {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *FailureAmended) GetNeedsAllSlots() bool {
+	if x != nil {
+		return x.NeedsAllSlots
+	}
+	return false
+}
+
+func (x *FailureAmended) GetEndsIsolation() bool {
+	if x != nil {
+		return x.EndsIsolation
+	}
+	return false
+}
+
+func (x *FailureAmended) GetIsIndivisible() bool {
+	if x != nil {
+		return x.IsIndivisible
+	}
+	return false
+}
+
+func (x *FailureAmended) GetIsGivenUp() bool {
+	if x != nil {
+		return x.IsGivenUp
+	}
+	return false
+}
+
+func (x *FailureAmended) GetFailsItem() bool {
+	if x != nil {
+		return x.FailsItem
+	}
+	return false
+}
+
+func (x *FailureAmended) GetDetail() *millracev1.Failure {
+	if x != nil {
+		return x.Detail
+	}
+	return nil
+}
+
+func (x *FailureAmended) GetShortenedTo() int64 {
+	if x != nil {
+		return x.ShortenedTo
+	}
+	return 0
+}
+
 // RangeStarted: a batch that may run only once is leased. The grant waits for this fact.
 type RangeStarted struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2037,7 +2240,7 @@ type RangeStarted struct {
 
 func (x *RangeStarted) Reset() {
 	*x = RangeStarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2049,7 +2252,7 @@ func (x *RangeStarted) String() string {
 func (*RangeStarted) ProtoMessage() {}
 
 func (x *RangeStarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2062,7 +2265,7 @@ func (x *RangeStarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeStarted.ProtoReflect.Descriptor instead.
 func (*RangeStarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RangeStarted) GetRange() *millracev1.Range {
@@ -2106,7 +2309,7 @@ type RangeCrashed struct {
 
 func (x *RangeCrashed) Reset() {
 	*x = RangeCrashed{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2118,7 +2321,7 @@ func (x *RangeCrashed) String() string {
 func (*RangeCrashed) ProtoMessage() {}
 
 func (x *RangeCrashed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2131,7 +2334,7 @@ func (x *RangeCrashed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCrashed.ProtoReflect.Descriptor instead.
 func (*RangeCrashed) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RangeCrashed) GetKind() millracev1.LeaseKind {
@@ -2157,6 +2360,7 @@ func (x *RangeCrashed) GetWasIsolated() bool {
 
 // LeaseLost: a worker died, crashed or fell silent while it ran a batch, and the batch runs again.
 // Users see a retry, but the batch uses no attempt, and the job none of its retry budget.
+// A RangeFailed or RangeCrashed fact adds the loss to the batch's own record.
 type LeaseLost struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
@@ -2166,7 +2370,7 @@ type LeaseLost struct {
 
 func (x *LeaseLost) Reset() {
 	*x = LeaseLost{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2178,7 +2382,7 @@ func (x *LeaseLost) String() string {
 func (*LeaseLost) ProtoMessage() {}
 
 func (x *LeaseLost) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2191,7 +2395,7 @@ func (x *LeaseLost) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseLost.ProtoReflect.Descriptor instead.
 func (*LeaseLost) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *LeaseLost) GetJob() uint64 {
@@ -2203,16 +2407,18 @@ func (x *LeaseLost) GetJob() uint64 {
 
 // RangeSplit: a failed range was split into several batches.
 type RangeSplit struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Range         *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
-	SplitPoints   []int64                `protobuf:"varint,2,rep,packed,name=split_points,json=splitPoints" json:"split_points,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Range       *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
+	SplitPoints []int64                `protobuf:"varint,2,rep,packed,name=split_points,json=splitPoints" json:"split_points,omitempty"`
+	// As in FailureAmended.
+	Detail        *millracev1.Failure `protobuf:"bytes,3,opt,name=detail" json:"detail,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RangeSplit) Reset() {
 	*x = RangeSplit{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2224,7 +2430,7 @@ func (x *RangeSplit) String() string {
 func (*RangeSplit) ProtoMessage() {}
 
 func (x *RangeSplit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2237,7 +2443,7 @@ func (x *RangeSplit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeSplit.ProtoReflect.Descriptor instead.
 func (*RangeSplit) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RangeSplit) GetRange() *millracev1.Range {
@@ -2250,6 +2456,13 @@ func (x *RangeSplit) GetRange() *millracev1.Range {
 func (x *RangeSplit) GetSplitPoints() []int64 {
 	if x != nil {
 		return x.SplitPoints
+	}
+	return nil
+}
+
+func (x *RangeSplit) GetDetail() *millracev1.Failure {
+	if x != nil {
+		return x.Detail
 	}
 	return nil
 }
@@ -2268,7 +2481,7 @@ type OutputsPacked struct {
 
 func (x *OutputsPacked) Reset() {
 	*x = OutputsPacked{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2280,7 +2493,7 @@ func (x *OutputsPacked) String() string {
 func (*OutputsPacked) ProtoMessage() {}
 
 func (x *OutputsPacked) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2293,7 +2506,7 @@ func (x *OutputsPacked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputsPacked.ProtoReflect.Descriptor instead.
 func (*OutputsPacked) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *OutputsPacked) GetRange() *millracev1.Range {
@@ -2336,7 +2549,7 @@ type ResultRead struct {
 
 func (x *ResultRead) Reset() {
 	*x = ResultRead{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2348,7 +2561,7 @@ func (x *ResultRead) String() string {
 func (*ResultRead) ProtoMessage() {}
 
 func (x *ResultRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2361,7 +2574,7 @@ func (x *ResultRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultRead.ProtoReflect.Descriptor instead.
 func (*ResultRead) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ResultRead) GetRange() *millracev1.Range {
@@ -2389,7 +2602,7 @@ type DriverReplaced struct {
 
 func (x *DriverReplaced) Reset() {
 	*x = DriverReplaced{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2401,7 +2614,7 @@ func (x *DriverReplaced) String() string {
 func (*DriverReplaced) ProtoMessage() {}
 
 func (x *DriverReplaced) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2414,7 +2627,7 @@ func (x *DriverReplaced) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DriverReplaced.ProtoReflect.Descriptor instead.
 func (*DriverReplaced) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DriverReplaced) GetJob() uint64 {
@@ -2439,7 +2652,7 @@ type InputAppended struct {
 
 func (x *InputAppended) Reset() {
 	*x = InputAppended{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2451,7 +2664,7 @@ func (x *InputAppended) String() string {
 func (*InputAppended) ProtoMessage() {}
 
 func (x *InputAppended) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2464,7 +2677,7 @@ func (x *InputAppended) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InputAppended.ProtoReflect.Descriptor instead.
 func (*InputAppended) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *InputAppended) GetJob() uint64 {
@@ -2508,7 +2721,7 @@ type Producer struct {
 
 func (x *Producer) Reset() {
 	*x = Producer{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2520,7 +2733,7 @@ func (x *Producer) String() string {
 func (*Producer) ProtoMessage() {}
 
 func (x *Producer) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2533,7 +2746,7 @@ func (x *Producer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Producer.ProtoReflect.Descriptor instead.
 func (*Producer) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Producer) GetName() string {
@@ -2570,7 +2783,7 @@ type ResultsCommitted struct {
 
 func (x *ResultsCommitted) Reset() {
 	*x = ResultsCommitted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2582,7 +2795,7 @@ func (x *ResultsCommitted) String() string {
 func (*ResultsCommitted) ProtoMessage() {}
 
 func (x *ResultsCommitted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2595,7 +2808,7 @@ func (x *ResultsCommitted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultsCommitted.ProtoReflect.Descriptor instead.
 func (*ResultsCommitted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ResultsCommitted) GetJob() uint64 {
@@ -2637,7 +2850,7 @@ type CommittedOffsets struct {
 
 func (x *CommittedOffsets) Reset() {
 	*x = CommittedOffsets{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2649,7 +2862,7 @@ func (x *CommittedOffsets) String() string {
 func (*CommittedOffsets) ProtoMessage() {}
 
 func (x *CommittedOffsets) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2662,7 +2875,7 @@ func (x *CommittedOffsets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommittedOffsets.ProtoReflect.Descriptor instead.
 func (*CommittedOffsets) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CommittedOffsets) GetWriterJob() uint64 {
@@ -2711,7 +2924,7 @@ type ResultsConfirmed struct {
 
 func (x *ResultsConfirmed) Reset() {
 	*x = ResultsConfirmed{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2723,7 +2936,7 @@ func (x *ResultsConfirmed) String() string {
 func (*ResultsConfirmed) ProtoMessage() {}
 
 func (x *ResultsConfirmed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2736,7 +2949,7 @@ func (x *ResultsConfirmed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultsConfirmed.ProtoReflect.Descriptor instead.
 func (*ResultsConfirmed) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ResultsConfirmed) GetJob() uint64 {
@@ -2774,7 +2987,7 @@ type JobEnded struct {
 
 func (x *JobEnded) Reset() {
 	*x = JobEnded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2786,7 +2999,7 @@ func (x *JobEnded) String() string {
 func (*JobEnded) ProtoMessage() {}
 
 func (x *JobEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2799,7 +3012,7 @@ func (x *JobEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobEnded.ProtoReflect.Descriptor instead.
 func (*JobEnded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *JobEnded) GetAt() int64 {
@@ -2886,7 +3099,7 @@ type JobFailure struct {
 
 func (x *JobFailure) Reset() {
 	*x = JobFailure{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2898,7 +3111,7 @@ func (x *JobFailure) String() string {
 func (*JobFailure) ProtoMessage() {}
 
 func (x *JobFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2911,7 +3124,7 @@ func (x *JobFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobFailure.ProtoReflect.Descriptor instead.
 func (*JobFailure) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *JobFailure) GetClass() millracev1.OutcomeClass {
@@ -3003,7 +3216,7 @@ type JobRevised struct {
 
 func (x *JobRevised) Reset() {
 	*x = JobRevised{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3015,7 +3228,7 @@ func (x *JobRevised) String() string {
 func (*JobRevised) ProtoMessage() {}
 
 func (x *JobRevised) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3028,7 +3241,7 @@ func (x *JobRevised) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRevised.ProtoReflect.Descriptor instead.
 func (*JobRevised) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *JobRevised) GetJob() uint64 {
@@ -3056,7 +3269,7 @@ type JobWarned struct {
 
 func (x *JobWarned) Reset() {
 	*x = JobWarned{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3068,7 +3281,7 @@ func (x *JobWarned) String() string {
 func (*JobWarned) ProtoMessage() {}
 
 func (x *JobWarned) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3081,7 +3294,7 @@ func (x *JobWarned) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobWarned.ProtoReflect.Descriptor instead.
 func (*JobWarned) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *JobWarned) GetJob() uint64 {
@@ -3117,7 +3330,7 @@ type JobReopened struct {
 
 func (x *JobReopened) Reset() {
 	*x = JobReopened{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3129,7 +3342,7 @@ func (x *JobReopened) String() string {
 func (*JobReopened) ProtoMessage() {}
 
 func (x *JobReopened) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3142,7 +3355,7 @@ func (x *JobReopened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobReopened.ProtoReflect.Descriptor instead.
 func (*JobReopened) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{33}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *JobReopened) GetAt() int64 {
@@ -3207,7 +3420,7 @@ type JobRevision struct {
 
 func (x *JobRevision) Reset() {
 	*x = JobRevision{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3219,7 +3432,7 @@ func (x *JobRevision) String() string {
 func (*JobRevision) ProtoMessage() {}
 
 func (x *JobRevision) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3232,7 +3445,7 @@ func (x *JobRevision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRevision.ProtoReflect.Descriptor instead.
 func (*JobRevision) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{34}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *JobRevision) GetSettings() *JobSettings {
@@ -3303,7 +3516,7 @@ type JobRestarted struct {
 
 func (x *JobRestarted) Reset() {
 	*x = JobRestarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3315,7 +3528,7 @@ func (x *JobRestarted) String() string {
 func (*JobRestarted) ProtoMessage() {}
 
 func (x *JobRestarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3328,7 +3541,7 @@ func (x *JobRestarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRestarted.ProtoReflect.Descriptor instead.
 func (*JobRestarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{35}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *JobRestarted) GetJob() uint64 {
@@ -3376,7 +3589,7 @@ type JobProgressDropped struct {
 
 func (x *JobProgressDropped) Reset() {
 	*x = JobProgressDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3388,7 +3601,7 @@ func (x *JobProgressDropped) String() string {
 func (*JobProgressDropped) ProtoMessage() {}
 
 func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3401,7 +3614,7 @@ func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobProgressDropped.ProtoReflect.Descriptor instead.
 func (*JobProgressDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{36}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *JobProgressDropped) GetJob() uint64 {
@@ -3421,7 +3634,7 @@ type DeadLettersDropped struct {
 
 func (x *DeadLettersDropped) Reset() {
 	*x = DeadLettersDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3433,7 +3646,7 @@ func (x *DeadLettersDropped) String() string {
 func (*DeadLettersDropped) ProtoMessage() {}
 
 func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3446,7 +3659,7 @@ func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLettersDropped.ProtoReflect.Descriptor instead.
 func (*DeadLettersDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{37}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DeadLettersDropped) GetJob() uint64 {
@@ -3467,7 +3680,7 @@ type JobForgotten struct {
 
 func (x *JobForgotten) Reset() {
 	*x = JobForgotten{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3479,7 +3692,7 @@ func (x *JobForgotten) String() string {
 func (*JobForgotten) ProtoMessage() {}
 
 func (x *JobForgotten) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3492,7 +3705,7 @@ func (x *JobForgotten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobForgotten.ProtoReflect.Descriptor instead.
 func (*JobForgotten) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{38}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *JobForgotten) GetAt() int64 {
@@ -3520,7 +3733,7 @@ type KeysDropped struct {
 
 func (x *KeysDropped) Reset() {
 	*x = KeysDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3532,7 +3745,7 @@ func (x *KeysDropped) String() string {
 func (*KeysDropped) ProtoMessage() {}
 
 func (x *KeysDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3545,7 +3758,7 @@ func (x *KeysDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeysDropped.ProtoReflect.Descriptor instead.
 func (*KeysDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{39}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *KeysDropped) GetJobs() []uint64 {
@@ -3571,7 +3784,7 @@ type HasReadersSet struct {
 
 func (x *HasReadersSet) Reset() {
 	*x = HasReadersSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3583,7 +3796,7 @@ func (x *HasReadersSet) String() string {
 func (*HasReadersSet) ProtoMessage() {}
 
 func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3596,7 +3809,7 @@ func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HasReadersSet.ProtoReflect.Descriptor instead.
 func (*HasReadersSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{40}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *HasReadersSet) GetAt() int64 {
@@ -3646,7 +3859,7 @@ type ClockSkewSet struct {
 
 func (x *ClockSkewSet) Reset() {
 	*x = ClockSkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3658,7 +3871,7 @@ func (x *ClockSkewSet) String() string {
 func (*ClockSkewSet) ProtoMessage() {}
 
 func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3671,7 +3884,7 @@ func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClockSkewSet.ProtoReflect.Descriptor instead.
 func (*ClockSkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{41}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ClockSkewSet) GetAt() int64 {
@@ -3692,7 +3905,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xc3\x12\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x91\x13\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -3705,7 +3918,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x14lease_high_water_set\x18\a \x01(\v2$.millrace.facts.v1.LeaseHighWaterSetH\x00R\x11leaseHighWaterSet\x12=\n" +
 	"\n" +
 	"range_done\x18\b \x01(\v2\x1c.millrace.facts.v1.RangeDoneH\x00R\trangeDone\x12C\n" +
-	"\frange_failed\x18\t \x01(\v2\x1e.millrace.facts.v1.RangeFailedH\x00R\vrangeFailed\x12I\n" +
+	"\frange_failed\x18\t \x01(\v2\x1e.millrace.facts.v1.RangeFailedH\x00R\vrangeFailed\x12L\n" +
+	"\x0ffailure_amended\x18< \x01(\v2!.millrace.facts.v1.FailureAmendedH\x00R\x0efailureAmended\x12I\n" +
 	"\x0eoutputs_packed\x18\n" +
 	" \x01(\v2 .millrace.facts.v1.OutputsPackedH\x00R\routputsPacked\x12@\n" +
 	"\vresult_read\x18\v \x01(\v2\x1d.millrace.facts.v1.ResultReadH\x00R\n" +
@@ -3854,7 +4068,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\ajob_end\x18\xe6\x01 \x01(\v2\x1b.millrace.facts.v1.JobEndedR\x06jobEnd\x12!\n" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x128\n" +
 	"\x18checkpointed_input_bytes\x18\f \x01(\x03R\x16checkpointedInputBytes\x12*\n" +
-	"\x11late_dead_letters\x18) \x01(\x03R\x0flateDeadLetters\"\xb1\x03\n" +
+	"\x11late_dead_letters\x18) \x01(\x03R\x0flateDeadLetters\"\xe1\x05\n" +
 	"\vRangeFailed\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +
@@ -3864,7 +4078,27 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x16item_retries_exhausted\x18\x06 \x01(\bR\x14itemRetriesExhausted\x12\"\n" +
 	"\rhost_to_avoid\x18\a \x01(\tR\vhostToAvoid\x12J\n" +
 	"\x0fpostponed_retry\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\x0epostponedRetry\x12!\n" +
-	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xa1\x01\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x12*\n" +
+	"\x04kind\x18\b \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12\x0e\n" +
+	"\x02at\x18\t \x01(\x03R\x02at\x12\x16\n" +
+	"\x06worker\x18\n" +
+	" \x01(\tR\x06worker\x12\x18\n" +
+	"\aattempt\x18\v \x01(\rR\aattempt\x12\x16\n" +
+	"\x06reason\x18\f \x01(\tR\x06reason\x12*\n" +
+	"\x11ends_only_attempt\x18\r \x01(\bR\x0fendsOnlyAttempt\x12#\n" +
+	"\rduring_outage\x18\x0e \x01(\bR\fduringOutage\x12\x1b\n" +
+	"\tfails_job\x18\x0f \x01(\bR\bfailsJob\x12:\n" +
+	"\x19insufficient_memory_bytes\x18\x10 \x01(\x03R\x17insufficientMemoryBytes\"\xc0\x02\n" +
+	"\x0eFailureAmended\x12(\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12&\n" +
+	"\x0fneeds_all_slots\x18\x02 \x01(\bR\rneedsAllSlots\x12%\n" +
+	"\x0eends_isolation\x18\x03 \x01(\bR\rendsIsolation\x12%\n" +
+	"\x0eis_indivisible\x18\x04 \x01(\bR\risIndivisible\x12\x1e\n" +
+	"\vis_given_up\x18\x05 \x01(\bR\tisGivenUp\x12\x1d\n" +
+	"\n" +
+	"fails_item\x18\x06 \x01(\bR\tfailsItem\x12,\n" +
+	"\x06detail\x18\a \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12!\n" +
+	"\fshortened_to\x18\b \x01(\x03R\vshortenedTo\"\xa1\x01\n" +
 	"\fRangeStarted\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12 \n" +
@@ -3875,11 +4109,12 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12!\n" +
 	"\fwas_isolated\x18\x03 \x01(\bR\vwasIsolated\"\x1d\n" +
 	"\tLeaseLost\x12\x10\n" +
-	"\x03job\x18\x01 \x01(\x04R\x03job\"Y\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\"\x87\x01\n" +
 	"\n" +
 	"RangeSplit\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12!\n" +
-	"\fsplit_points\x18\x02 \x03(\x03R\vsplitPoints\"\x95\x01\n" +
+	"\fsplit_points\x18\x02 \x03(\x03R\vsplitPoints\x12,\n" +
+	"\x06detail\x18\x03 \x01(\v2\x14.millrace.v1.FailureR\x06detail\"\x95\x01\n" +
 	"\rOutputsPacked\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x16\n" +
 	"\x06object\x18\x02 \x01(\tR\x06object\x12!\n" +
@@ -4000,7 +4235,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                  // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),             // 1: millrace.facts.v1.TermBegan
@@ -4019,51 +4254,52 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*LeaseHighWaterSet)(nil),     // 14: millrace.facts.v1.LeaseHighWaterSet
 	(*RangeDone)(nil),             // 15: millrace.facts.v1.RangeDone
 	(*RangeFailed)(nil),           // 16: millrace.facts.v1.RangeFailed
-	(*RangeStarted)(nil),          // 17: millrace.facts.v1.RangeStarted
-	(*RangeCrashed)(nil),          // 18: millrace.facts.v1.RangeCrashed
-	(*LeaseLost)(nil),             // 19: millrace.facts.v1.LeaseLost
-	(*RangeSplit)(nil),            // 20: millrace.facts.v1.RangeSplit
-	(*OutputsPacked)(nil),         // 21: millrace.facts.v1.OutputsPacked
-	(*ResultRead)(nil),            // 22: millrace.facts.v1.ResultRead
-	(*DriverReplaced)(nil),        // 23: millrace.facts.v1.DriverReplaced
-	(*InputAppended)(nil),         // 24: millrace.facts.v1.InputAppended
-	(*Producer)(nil),              // 25: millrace.facts.v1.Producer
-	(*ResultsCommitted)(nil),      // 26: millrace.facts.v1.ResultsCommitted
-	(*CommittedOffsets)(nil),      // 27: millrace.facts.v1.CommittedOffsets
-	(*ResultsConfirmed)(nil),      // 28: millrace.facts.v1.ResultsConfirmed
-	(*JobEnded)(nil),              // 29: millrace.facts.v1.JobEnded
-	(*JobFailure)(nil),            // 30: millrace.facts.v1.JobFailure
-	(*JobRevised)(nil),            // 31: millrace.facts.v1.JobRevised
-	(*JobWarned)(nil),             // 32: millrace.facts.v1.JobWarned
-	(*JobReopened)(nil),           // 33: millrace.facts.v1.JobReopened
-	(*JobRevision)(nil),           // 34: millrace.facts.v1.JobRevision
-	(*JobRestarted)(nil),          // 35: millrace.facts.v1.JobRestarted
-	(*JobProgressDropped)(nil),    // 36: millrace.facts.v1.JobProgressDropped
-	(*DeadLettersDropped)(nil),    // 37: millrace.facts.v1.DeadLettersDropped
-	(*JobForgotten)(nil),          // 38: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),           // 39: millrace.facts.v1.KeysDropped
-	(*HasReadersSet)(nil),         // 40: millrace.facts.v1.HasReadersSet
-	(*ClockSkewSet)(nil),          // 41: millrace.facts.v1.ClockSkewSet
-	nil,                           // 42: millrace.facts.v1.GroupCordon.LabelsEntry
-	nil,                           // 43: millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	(*durationpb.Duration)(nil),   // 44: google.protobuf.Duration
-	(*millracev1.Limits)(nil),     // 45: millrace.v1.Limits
-	(*workv1.JobIdentity)(nil),    // 46: millrace.work.v1.JobIdentity
-	(*millracev1.StepLimits)(nil), // 47: millrace.v1.StepLimits
-	(*workv1.Needs)(nil),          // 48: millrace.work.v1.Needs
-	(*millracev1.Range)(nil),      // 49: millrace.v1.Range
-	(millracev1.LeaseKind)(0),     // 50: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),         // 51: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),   // 52: millrace.v1.Counters
-	(*millracev1.Failure)(nil),    // 53: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),   // 54: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),           // 55: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),          // 56: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 57: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 58: millrace.work.v1.PostponedRetry
-	(millracev1.JobState)(0),      // 59: millrace.v1.JobState
-	(*workv1.Split)(nil),          // 60: millrace.work.v1.Split
-	(*millracev1.Note)(nil),       // 61: millrace.v1.Note
+	(*FailureAmended)(nil),        // 17: millrace.facts.v1.FailureAmended
+	(*RangeStarted)(nil),          // 18: millrace.facts.v1.RangeStarted
+	(*RangeCrashed)(nil),          // 19: millrace.facts.v1.RangeCrashed
+	(*LeaseLost)(nil),             // 20: millrace.facts.v1.LeaseLost
+	(*RangeSplit)(nil),            // 21: millrace.facts.v1.RangeSplit
+	(*OutputsPacked)(nil),         // 22: millrace.facts.v1.OutputsPacked
+	(*ResultRead)(nil),            // 23: millrace.facts.v1.ResultRead
+	(*DriverReplaced)(nil),        // 24: millrace.facts.v1.DriverReplaced
+	(*InputAppended)(nil),         // 25: millrace.facts.v1.InputAppended
+	(*Producer)(nil),              // 26: millrace.facts.v1.Producer
+	(*ResultsCommitted)(nil),      // 27: millrace.facts.v1.ResultsCommitted
+	(*CommittedOffsets)(nil),      // 28: millrace.facts.v1.CommittedOffsets
+	(*ResultsConfirmed)(nil),      // 29: millrace.facts.v1.ResultsConfirmed
+	(*JobEnded)(nil),              // 30: millrace.facts.v1.JobEnded
+	(*JobFailure)(nil),            // 31: millrace.facts.v1.JobFailure
+	(*JobRevised)(nil),            // 32: millrace.facts.v1.JobRevised
+	(*JobWarned)(nil),             // 33: millrace.facts.v1.JobWarned
+	(*JobReopened)(nil),           // 34: millrace.facts.v1.JobReopened
+	(*JobRevision)(nil),           // 35: millrace.facts.v1.JobRevision
+	(*JobRestarted)(nil),          // 36: millrace.facts.v1.JobRestarted
+	(*JobProgressDropped)(nil),    // 37: millrace.facts.v1.JobProgressDropped
+	(*DeadLettersDropped)(nil),    // 38: millrace.facts.v1.DeadLettersDropped
+	(*JobForgotten)(nil),          // 39: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),           // 40: millrace.facts.v1.KeysDropped
+	(*HasReadersSet)(nil),         // 41: millrace.facts.v1.HasReadersSet
+	(*ClockSkewSet)(nil),          // 42: millrace.facts.v1.ClockSkewSet
+	nil,                           // 43: millrace.facts.v1.GroupCordon.LabelsEntry
+	nil,                           // 44: millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	(*durationpb.Duration)(nil),   // 45: google.protobuf.Duration
+	(*millracev1.Limits)(nil),     // 46: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),    // 47: millrace.work.v1.JobIdentity
+	(*millracev1.StepLimits)(nil), // 48: millrace.v1.StepLimits
+	(*workv1.Needs)(nil),          // 49: millrace.work.v1.Needs
+	(*millracev1.Range)(nil),      // 50: millrace.v1.Range
+	(millracev1.LeaseKind)(0),     // 51: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),         // 52: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),   // 53: millrace.v1.Counters
+	(*millracev1.Failure)(nil),    // 54: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),   // 55: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),           // 56: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),          // 57: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 58: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 59: millrace.work.v1.PostponedRetry
+	(millracev1.JobState)(0),      // 60: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 61: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 62: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -4075,94 +4311,99 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	14, // 6: millrace.facts.v1.Fact.lease_high_water_set:type_name -> millrace.facts.v1.LeaseHighWaterSet
 	15, // 7: millrace.facts.v1.Fact.range_done:type_name -> millrace.facts.v1.RangeDone
 	16, // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
-	21, // 9: millrace.facts.v1.Fact.outputs_packed:type_name -> millrace.facts.v1.OutputsPacked
-	22, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
-	29, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
-	38, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
-	39, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
-	12, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
-	20, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	37, // 16: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
-	33, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
-	7,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
-	35, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	40, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
-	41, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
-	18, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
-	17, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
-	36, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
-	19, // 25: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
-	6,  // 26: millrace.facts.v1.Fact.liveness_set:type_name -> millrace.facts.v1.LivenessSet
-	23, // 27: millrace.facts.v1.Fact.driver_replaced:type_name -> millrace.facts.v1.DriverReplaced
-	24, // 28: millrace.facts.v1.Fact.input_appended:type_name -> millrace.facts.v1.InputAppended
-	26, // 29: millrace.facts.v1.Fact.results_committed:type_name -> millrace.facts.v1.ResultsCommitted
-	28, // 30: millrace.facts.v1.Fact.results_confirmed:type_name -> millrace.facts.v1.ResultsConfirmed
-	31, // 31: millrace.facts.v1.Fact.job_revised:type_name -> millrace.facts.v1.JobRevised
-	32, // 32: millrace.facts.v1.Fact.job_warned:type_name -> millrace.facts.v1.JobWarned
-	5,  // 33: millrace.facts.v1.CordonSet.groups:type_name -> millrace.facts.v1.GroupCordon
-	42, // 34: millrace.facts.v1.GroupCordon.labels:type_name -> millrace.facts.v1.GroupCordon.LabelsEntry
-	9,  // 35: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
-	44, // 36: millrace.facts.v1.JobSettings.start_after:type_name -> google.protobuf.Duration
-	45, // 37: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
-	10, // 38: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
-	44, // 39: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
-	43, // 40: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	11, // 41: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
-	46, // 42: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
-	45, // 43: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
-	47, // 44: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
-	47, // 45: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	48, // 46: millrace.facts.v1.JobSettings.planned_step_needs:type_name -> millrace.work.v1.Needs
-	44, // 47: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
-	49, // 48: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
-	50, // 49: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	49, // 50: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	51, // 51: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	52, // 52: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	44, // 53: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	53, // 54: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
-	51, // 55: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
-	54, // 56: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
-	55, // 57: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	29, // 58: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
-	56, // 59: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	49, // 60: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	57, // 61: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	53, // 62: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	58, // 63: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	49, // 64: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	56, // 65: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	50, // 66: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	49, // 67: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	49, // 68: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	49, // 69: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
-	49, // 70: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	25, // 71: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
-	51, // 72: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
-	51, // 73: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
-	27, // 74: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
-	56, // 75: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
-	59, // 76: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	30, // 77: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
-	54, // 78: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
-	57, // 79: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
-	53, // 80: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
-	50, // 81: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
-	49, // 82: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
-	60, // 83: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
-	61, // 84: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
-	34, // 85: millrace.facts.v1.JobRevised.revision:type_name -> millrace.facts.v1.JobRevision
-	61, // 86: millrace.facts.v1.JobWarned.warning:type_name -> millrace.v1.Note
-	34, // 87: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
-	9,  // 88: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
-	48, // 89: millrace.facts.v1.JobRevision.step_needs:type_name -> millrace.work.v1.Needs
-	53, // 90: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	54, // 91: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
-	92, // [92:92] is the sub-list for method output_type
-	92, // [92:92] is the sub-list for method input_type
-	92, // [92:92] is the sub-list for extension type_name
-	92, // [92:92] is the sub-list for extension extendee
-	0,  // [0:92] is the sub-list for field type_name
+	17, // 9: millrace.facts.v1.Fact.failure_amended:type_name -> millrace.facts.v1.FailureAmended
+	22, // 10: millrace.facts.v1.Fact.outputs_packed:type_name -> millrace.facts.v1.OutputsPacked
+	23, // 11: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
+	30, // 12: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
+	39, // 13: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
+	40, // 14: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
+	12, // 15: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
+	21, // 16: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
+	38, // 17: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
+	34, // 18: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
+	7,  // 19: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
+	36, // 20: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
+	41, // 21: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
+	42, // 22: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
+	19, // 23: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
+	18, // 24: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
+	37, // 25: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
+	20, // 26: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
+	6,  // 27: millrace.facts.v1.Fact.liveness_set:type_name -> millrace.facts.v1.LivenessSet
+	24, // 28: millrace.facts.v1.Fact.driver_replaced:type_name -> millrace.facts.v1.DriverReplaced
+	25, // 29: millrace.facts.v1.Fact.input_appended:type_name -> millrace.facts.v1.InputAppended
+	27, // 30: millrace.facts.v1.Fact.results_committed:type_name -> millrace.facts.v1.ResultsCommitted
+	29, // 31: millrace.facts.v1.Fact.results_confirmed:type_name -> millrace.facts.v1.ResultsConfirmed
+	32, // 32: millrace.facts.v1.Fact.job_revised:type_name -> millrace.facts.v1.JobRevised
+	33, // 33: millrace.facts.v1.Fact.job_warned:type_name -> millrace.facts.v1.JobWarned
+	5,  // 34: millrace.facts.v1.CordonSet.groups:type_name -> millrace.facts.v1.GroupCordon
+	43, // 35: millrace.facts.v1.GroupCordon.labels:type_name -> millrace.facts.v1.GroupCordon.LabelsEntry
+	9,  // 36: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
+	45, // 37: millrace.facts.v1.JobSettings.start_after:type_name -> google.protobuf.Duration
+	46, // 38: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
+	10, // 39: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
+	45, // 40: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
+	44, // 41: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	11, // 42: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
+	47, // 43: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
+	46, // 44: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
+	48, // 45: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
+	48, // 46: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
+	49, // 47: millrace.facts.v1.JobSettings.planned_step_needs:type_name -> millrace.work.v1.Needs
+	45, // 48: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
+	50, // 49: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
+	51, // 50: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	50, // 51: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	52, // 52: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	53, // 53: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	45, // 54: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	54, // 55: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
+	52, // 56: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
+	55, // 57: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
+	56, // 58: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	30, // 59: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
+	57, // 60: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	50, // 61: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	58, // 62: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	54, // 63: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	59, // 64: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	51, // 65: millrace.facts.v1.RangeFailed.kind:type_name -> millrace.v1.LeaseKind
+	50, // 66: millrace.facts.v1.FailureAmended.range:type_name -> millrace.v1.Range
+	54, // 67: millrace.facts.v1.FailureAmended.detail:type_name -> millrace.v1.Failure
+	50, // 68: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	57, // 69: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	51, // 70: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	50, // 71: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	50, // 72: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	54, // 73: millrace.facts.v1.RangeSplit.detail:type_name -> millrace.v1.Failure
+	50, // 74: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
+	50, // 75: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	26, // 76: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
+	52, // 77: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
+	52, // 78: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
+	28, // 79: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	57, // 80: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
+	60, // 81: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	31, // 82: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
+	55, // 83: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
+	58, // 84: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
+	54, // 85: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
+	51, // 86: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
+	50, // 87: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
+	61, // 88: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
+	62, // 89: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
+	35, // 90: millrace.facts.v1.JobRevised.revision:type_name -> millrace.facts.v1.JobRevision
+	62, // 91: millrace.facts.v1.JobWarned.warning:type_name -> millrace.v1.Note
+	35, // 92: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
+	9,  // 93: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
+	49, // 94: millrace.facts.v1.JobRevision.step_needs:type_name -> millrace.work.v1.Needs
+	54, // 95: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	55, // 96: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
+	97, // [97:97] is the sub-list for method output_type
+	97, // [97:97] is the sub-list for method input_type
+	97, // [97:97] is the sub-list for extension type_name
+	97, // [97:97] is the sub-list for extension extendee
+	0,  // [0:97] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -4180,6 +4421,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_LeaseHighWaterSet)(nil),
 		(*Fact_RangeDone)(nil),
 		(*Fact_RangeFailed)(nil),
+		(*Fact_FailureAmended)(nil),
 		(*Fact_OutputsPacked)(nil),
 		(*Fact_ResultRead)(nil),
 		(*Fact_JobEnded)(nil),
@@ -4211,7 +4453,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   44,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

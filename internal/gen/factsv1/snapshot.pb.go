@@ -1263,6 +1263,7 @@ type Stage struct {
 	Merges                    int64                  `protobuf:"varint,18,opt,name=merges" json:"merges,omitempty"`
 	Elapsed                   int64                  `protobuf:"varint,19,opt,name=elapsed" json:"elapsed,omitempty"`
 	BatchCountBeforeRetry     int64                  `protobuf:"varint,20,opt,name=batch_count_before_retry,json=batchCountBeforeRetry" json:"batch_count_before_retry,omitempty"`
+	SuccessCount              int64                  `protobuf:"varint,21,opt,name=success_count,json=successCount" json:"success_count,omitempty"`
 	PastIterationRoundTotals  *Stage                 `protobuf:"bytes,30,opt,name=past_iteration_round_totals,json=pastIterationRoundTotals" json:"past_iteration_round_totals,omitempty"`
 	StartedAtMostOnceBatches  []*RangeStarted        `protobuf:"bytes,31,rep,name=started_at_most_once_batches,json=startedAtMostOnceBatches" json:"started_at_most_once_batches,omitempty"`
 	InputStillGrowing         bool                   `protobuf:"varint,32,opt,name=input_still_growing,json=inputStillGrowing" json:"input_still_growing,omitempty"`
@@ -1455,6 +1456,13 @@ func (x *Stage) GetBatchCountBeforeRetry() int64 {
 	return 0
 }
 
+func (x *Stage) GetSuccessCount() int64 {
+	if x != nil {
+		return x.SuccessCount
+	}
+	return 0
+}
+
 func (x *Stage) GetPastIterationRoundTotals() *Stage {
 	if x != nil {
 		return x.PastIterationRoundTotals
@@ -1561,8 +1569,21 @@ type FailedRange struct {
 	HostToAvoid         string                  `protobuf:"bytes,9,opt,name=host_to_avoid,json=hostToAvoid" json:"host_to_avoid,omitempty"`
 	UsedOnlyAttempt     bool                    `protobuf:"varint,10,opt,name=used_only_attempt,json=usedOnlyAttempt" json:"used_only_attempt,omitempty"`
 	PostponedRetry      *workv1.PostponedRetry  `protobuf:"bytes,240,opt,name=postponed_retry,json=postponedRetry" json:"postponed_retry,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// Version 0.1.0 wrote neither this field nor the following ones. `class` and `detail` then describe the last error too.
+	LastError               *AttemptError `protobuf:"bytes,11,opt,name=last_error,json=lastError" json:"last_error,omitempty"`
+	SearchAttemptsUsed      uint32        `protobuf:"varint,12,opt,name=search_attempts_used,json=searchAttemptsUsed" json:"search_attempts_used,omitempty"`
+	InheritedAttempts       uint32        `protobuf:"varint,13,opt,name=inherited_attempts,json=inheritedAttempts" json:"inherited_attempts,omitempty"`
+	ConsecutiveLosses       uint32        `protobuf:"varint,14,opt,name=consecutive_losses,json=consecutiveLosses" json:"consecutive_losses,omitempty"`
+	CrashCount              uint32        `protobuf:"varint,15,opt,name=crash_count,json=crashCount" json:"crash_count,omitempty"`
+	FirstFailedAt           int64         `protobuf:"varint,16,opt,name=first_failed_at,json=firstFailedAt" json:"first_failed_at,omitempty"`
+	SuccessesBeforeFailure  int64         `protobuf:"varint,17,opt,name=successes_before_failure,json=successesBeforeFailure" json:"successes_before_failure,omitempty"`
+	IsIndivisible           bool          `protobuf:"varint,18,opt,name=is_indivisible,json=isIndivisible" json:"is_indivisible,omitempty"`
+	IsGivenUp               bool          `protobuf:"varint,19,opt,name=is_given_up,json=isGivenUp" json:"is_given_up,omitempty"`
+	IsLostItem              bool          `protobuf:"varint,20,opt,name=is_lost_item,json=isLostItem" json:"is_lost_item,omitempty"`
+	NeedsAllSlots           bool          `protobuf:"varint,21,opt,name=needs_all_slots,json=needsAllSlots" json:"needs_all_slots,omitempty"`
+	InsufficientMemoryBytes int64         `protobuf:"varint,22,opt,name=insufficient_memory_bytes,json=insufficientMemoryBytes" json:"insufficient_memory_bytes,omitempty"`
+	unknownFields           protoimpl.UnknownFields
+	sizeCache               protoimpl.SizeCache
 }
 
 func (x *FailedRange) Reset() {
@@ -1670,6 +1691,175 @@ func (x *FailedRange) GetPostponedRetry() *workv1.PostponedRetry {
 		return x.PostponedRetry
 	}
 	return nil
+}
+
+func (x *FailedRange) GetLastError() *AttemptError {
+	if x != nil {
+		return x.LastError
+	}
+	return nil
+}
+
+func (x *FailedRange) GetSearchAttemptsUsed() uint32 {
+	if x != nil {
+		return x.SearchAttemptsUsed
+	}
+	return 0
+}
+
+func (x *FailedRange) GetInheritedAttempts() uint32 {
+	if x != nil {
+		return x.InheritedAttempts
+	}
+	return 0
+}
+
+func (x *FailedRange) GetConsecutiveLosses() uint32 {
+	if x != nil {
+		return x.ConsecutiveLosses
+	}
+	return 0
+}
+
+func (x *FailedRange) GetCrashCount() uint32 {
+	if x != nil {
+		return x.CrashCount
+	}
+	return 0
+}
+
+func (x *FailedRange) GetFirstFailedAt() int64 {
+	if x != nil {
+		return x.FirstFailedAt
+	}
+	return 0
+}
+
+func (x *FailedRange) GetSuccessesBeforeFailure() int64 {
+	if x != nil {
+		return x.SuccessesBeforeFailure
+	}
+	return 0
+}
+
+func (x *FailedRange) GetIsIndivisible() bool {
+	if x != nil {
+		return x.IsIndivisible
+	}
+	return false
+}
+
+func (x *FailedRange) GetIsGivenUp() bool {
+	if x != nil {
+		return x.IsGivenUp
+	}
+	return false
+}
+
+func (x *FailedRange) GetIsLostItem() bool {
+	if x != nil {
+		return x.IsLostItem
+	}
+	return false
+}
+
+func (x *FailedRange) GetNeedsAllSlots() bool {
+	if x != nil {
+		return x.NeedsAllSlots
+	}
+	return false
+}
+
+func (x *FailedRange) GetInsufficientMemoryBytes() int64 {
+	if x != nil {
+		return x.InsufficientMemoryBytes
+	}
+	return 0
+}
+
+// AttemptError describes how one attempt has failed.
+type AttemptError struct {
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Class         millracev1.OutcomeClass `protobuf:"varint,1,opt,name=class,enum=millrace.v1.OutcomeClass" json:"class,omitempty"`
+	Detail        *millracev1.Failure     `protobuf:"bytes,2,opt,name=detail" json:"detail,omitempty"`
+	Reason        string                  `protobuf:"bytes,3,opt,name=reason" json:"reason,omitempty"`
+	Worker        string                  `protobuf:"bytes,4,opt,name=worker" json:"worker,omitempty"`
+	Attempt       uint32                  `protobuf:"varint,5,opt,name=attempt" json:"attempt,omitempty"`
+	WasReported   bool                    `protobuf:"varint,6,opt,name=was_reported,json=wasReported" json:"was_reported,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AttemptError) Reset() {
+	*x = AttemptError{}
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AttemptError) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AttemptError) ProtoMessage() {}
+
+func (x *AttemptError) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AttemptError.ProtoReflect.Descriptor instead.
+func (*AttemptError) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *AttemptError) GetClass() millracev1.OutcomeClass {
+	if x != nil {
+		return x.Class
+	}
+	return millracev1.OutcomeClass(0)
+}
+
+func (x *AttemptError) GetDetail() *millracev1.Failure {
+	if x != nil {
+		return x.Detail
+	}
+	return nil
+}
+
+func (x *AttemptError) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *AttemptError) GetWorker() string {
+	if x != nil {
+		return x.Worker
+	}
+	return ""
+}
+
+func (x *AttemptError) GetAttempt() uint32 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
+}
+
+func (x *AttemptError) GetWasReported() bool {
+	if x != nil {
+		return x.WasReported
+	}
+	return false
 }
 
 var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
@@ -1802,7 +1992,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\bended_at\x18\a \x01(\x03R\aendedAt\x12.\n" +
 	"\x13time_awaiting_retry\x18\b \x01(\x03R\x11timeAwaitingRetry\x12>\n" +
 	"\vpause_clock\x18\t \x01(\v2\x1d.millrace.facts.v1.PauseClockR\n" +
-	"pauseClock\"\xa3\n" +
+	"pauseClock\"\xc8\n" +
 	"\n" +
 	"\x05Stage\x12\x14\n" +
 	"\x05width\x18\x01 \x01(\x03R\x05width\x12'\n" +
@@ -1827,7 +2017,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\abatches\x18\x11 \x01(\x03R\abatches\x12\x16\n" +
 	"\x06merges\x18\x12 \x01(\x03R\x06merges\x12\x18\n" +
 	"\aelapsed\x18\x13 \x01(\x03R\aelapsed\x127\n" +
-	"\x18batch_count_before_retry\x18\x14 \x01(\x03R\x15batchCountBeforeRetry\x12W\n" +
+	"\x18batch_count_before_retry\x18\x14 \x01(\x03R\x15batchCountBeforeRetry\x12#\n" +
+	"\rsuccess_count\x18\x15 \x01(\x03R\fsuccessCount\x12W\n" +
 	"\x1bpast_iteration_round_totals\x18\x1e \x01(\v2\x18.millrace.facts.v1.StageR\x18pastIterationRoundTotals\x12_\n" +
 	"\x1cstarted_at_most_once_batches\x18\x1f \x03(\v2\x1f.millrace.facts.v1.RangeStartedR\x18startedAtMostOnceBatches\x12.\n" +
 	"\x13input_still_growing\x18  \x01(\bR\x11inputStillGrowing\x12>\n" +
@@ -1838,7 +2029,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
 	"\n" +
 	"has_output\x18\x02 \x03(\bR\thasOutput\x122\n" +
-	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\x82\x04\n" +
+	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\xa2\b\n" +
 	"\vFailedRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\x03R\x02to\x12#\n" +
@@ -1851,7 +2042,29 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\rhost_to_avoid\x18\t \x01(\tR\vhostToAvoid\x12*\n" +
 	"\x11used_only_attempt\x18\n" +
 	" \x01(\bR\x0fusedOnlyAttempt\x12J\n" +
-	"\x0fpostponed_retry\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\x0epostponedRetryBBZ9github.com/millrace/millrace/internal/gen/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
+	"\x0fpostponed_retry\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\x0epostponedRetry\x12>\n" +
+	"\n" +
+	"last_error\x18\v \x01(\v2\x1f.millrace.facts.v1.AttemptErrorR\tlastError\x120\n" +
+	"\x14search_attempts_used\x18\f \x01(\rR\x12searchAttemptsUsed\x12-\n" +
+	"\x12inherited_attempts\x18\r \x01(\rR\x11inheritedAttempts\x12-\n" +
+	"\x12consecutive_losses\x18\x0e \x01(\rR\x11consecutiveLosses\x12\x1f\n" +
+	"\vcrash_count\x18\x0f \x01(\rR\n" +
+	"crashCount\x12&\n" +
+	"\x0ffirst_failed_at\x18\x10 \x01(\x03R\rfirstFailedAt\x128\n" +
+	"\x18successes_before_failure\x18\x11 \x01(\x03R\x16successesBeforeFailure\x12%\n" +
+	"\x0eis_indivisible\x18\x12 \x01(\bR\risIndivisible\x12\x1e\n" +
+	"\vis_given_up\x18\x13 \x01(\bR\tisGivenUp\x12 \n" +
+	"\fis_lost_item\x18\x14 \x01(\bR\n" +
+	"isLostItem\x12&\n" +
+	"\x0fneeds_all_slots\x18\x15 \x01(\bR\rneedsAllSlots\x12:\n" +
+	"\x19insufficient_memory_bytes\x18\x16 \x01(\x03R\x17insufficientMemoryBytes\"\xda\x01\n" +
+	"\fAttemptError\x12/\n" +
+	"\x05class\x18\x01 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
+	"\x06detail\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x16\n" +
+	"\x06worker\x18\x04 \x01(\tR\x06worker\x12\x18\n" +
+	"\aattempt\x18\x05 \x01(\rR\aattempt\x12!\n" +
+	"\fwas_reported\x18\x06 \x01(\bR\vwasReportedBBZ9github.com/millrace/millrace/internal/gen/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
 var (
 	file_millrace_facts_v1_snapshot_proto_rawDescOnce sync.Once
@@ -1865,7 +2078,7 @@ func file_millrace_facts_v1_snapshot_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_snapshot_proto_rawDescData
 }
 
-var file_millrace_facts_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_millrace_facts_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*Snapshot)(nil),              // 0: millrace.facts.v1.Snapshot
 	(*JobIDRange)(nil),            // 1: millrace.facts.v1.JobIDRange
@@ -1880,77 +2093,81 @@ var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*Stage)(nil),                 // 10: millrace.facts.v1.Stage
 	(*DoneRanges)(nil),            // 11: millrace.facts.v1.DoneRanges
 	(*FailedRange)(nil),           // 12: millrace.facts.v1.FailedRange
-	(*GroupCordon)(nil),           // 13: millrace.facts.v1.GroupCordon
-	(*CommittedOffsets)(nil),      // 14: millrace.facts.v1.CommittedOffsets
-	(*workv1.JobIdentity)(nil),    // 15: millrace.work.v1.JobIdentity
-	(*JobSettings)(nil),           // 16: millrace.facts.v1.JobSettings
-	(millracev1.JobState)(0),      // 17: millrace.v1.JobState
-	(*JobFailure)(nil),            // 18: millrace.facts.v1.JobFailure
-	(*workv1.Plan)(nil),           // 19: millrace.work.v1.Plan
-	(*millracev1.SlotTime)(nil),   // 20: millrace.v1.SlotTime
-	(*millracev1.Note)(nil),       // 21: millrace.v1.Note
-	(*millracev1.Failure)(nil),    // 22: millrace.v1.Failure
-	(*workv1.LakeSnapshot)(nil),   // 23: millrace.work.v1.LakeSnapshot
-	(*workv1.Commit)(nil),         // 24: millrace.work.v1.Commit
-	(*Producer)(nil),              // 25: millrace.facts.v1.Producer
-	(*millracev1.Counters)(nil),   // 26: millrace.v1.Counters
-	(*RangeStarted)(nil),          // 27: millrace.facts.v1.RangeStarted
-	(*workv1.Output)(nil),         // 28: millrace.work.v1.Output
-	(*workv1.Fence)(nil),          // 29: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 30: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 31: millrace.work.v1.PostponedRetry
+	(*AttemptError)(nil),          // 13: millrace.facts.v1.AttemptError
+	(*GroupCordon)(nil),           // 14: millrace.facts.v1.GroupCordon
+	(*CommittedOffsets)(nil),      // 15: millrace.facts.v1.CommittedOffsets
+	(*workv1.JobIdentity)(nil),    // 16: millrace.work.v1.JobIdentity
+	(*JobSettings)(nil),           // 17: millrace.facts.v1.JobSettings
+	(millracev1.JobState)(0),      // 18: millrace.v1.JobState
+	(*JobFailure)(nil),            // 19: millrace.facts.v1.JobFailure
+	(*workv1.Plan)(nil),           // 20: millrace.work.v1.Plan
+	(*millracev1.SlotTime)(nil),   // 21: millrace.v1.SlotTime
+	(*millracev1.Note)(nil),       // 22: millrace.v1.Note
+	(*millracev1.Failure)(nil),    // 23: millrace.v1.Failure
+	(*workv1.LakeSnapshot)(nil),   // 24: millrace.work.v1.LakeSnapshot
+	(*workv1.Commit)(nil),         // 25: millrace.work.v1.Commit
+	(*Producer)(nil),              // 26: millrace.facts.v1.Producer
+	(*millracev1.Counters)(nil),   // 27: millrace.v1.Counters
+	(*RangeStarted)(nil),          // 28: millrace.facts.v1.RangeStarted
+	(*workv1.Output)(nil),         // 29: millrace.work.v1.Output
+	(*workv1.Fence)(nil),          // 30: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 31: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 32: millrace.work.v1.PostponedRetry
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	2,  // 0: millrace.facts.v1.Snapshot.leader_terms:type_name -> millrace.facts.v1.TermStart
 	5,  // 1: millrace.facts.v1.Snapshot.jobs:type_name -> millrace.facts.v1.Job
 	3,  // 2: millrace.facts.v1.Snapshot.keys:type_name -> millrace.facts.v1.SubmissionKey
-	13, // 3: millrace.facts.v1.Snapshot.group_cordons:type_name -> millrace.facts.v1.GroupCordon
+	14, // 3: millrace.facts.v1.Snapshot.group_cordons:type_name -> millrace.facts.v1.GroupCordon
 	4,  // 4: millrace.facts.v1.Snapshot.worker_certificates:type_name -> millrace.facts.v1.WorkerCertificate
-	14, // 5: millrace.facts.v1.Snapshot.committed_offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	15, // 5: millrace.facts.v1.Snapshot.committed_offsets:type_name -> millrace.facts.v1.CommittedOffsets
 	1,  // 6: millrace.facts.v1.Snapshot.job_id_ranges:type_name -> millrace.facts.v1.JobIDRange
-	15, // 7: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
-	16, // 8: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
-	17, // 9: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
+	16, // 7: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
+	17, // 8: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
+	18, // 9: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
 	8,  // 10: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	18, // 11: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
-	19, // 12: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
+	19, // 11: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
+	20, // 12: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
 	10, // 13: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
-	20, // 14: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
-	21, // 15: millrace.facts.v1.Job.warnings:type_name -> millrace.v1.Note
-	22, // 16: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
-	22, // 17: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
+	21, // 14: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
+	22, // 15: millrace.facts.v1.Job.warnings:type_name -> millrace.v1.Note
+	23, // 16: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
+	23, // 17: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
 	10, // 18: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
-	22, // 19: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	23, // 20: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	23, // 19: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	24, // 20: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
 	9,  // 21: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
-	24, // 22: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
+	25, // 22: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
 	9,  // 23: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
 	6,  // 24: millrace.facts.v1.Job.stream_input:type_name -> millrace.facts.v1.StreamQueue
-	25, // 25: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
+	26, // 25: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
 	6,  // 26: millrace.facts.v1.Job.stream_results:type_name -> millrace.facts.v1.StreamQueue
 	11, // 27: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
 	7,  // 28: millrace.facts.v1.StreamQueue.producer_ranges:type_name -> millrace.facts.v1.ProducerRange
-	19, // 29: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
+	20, // 29: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
 	10, // 30: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
-	22, // 31: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
+	23, // 31: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
 	8,  // 32: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
 	11, // 33: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
 	12, // 34: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	26, // 35: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
-	26, // 36: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
+	27, // 35: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
+	27, // 36: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
 	10, // 37: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
-	27, // 38: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
+	28, // 38: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
 	11, // 39: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
-	28, // 40: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	29, // 41: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
-	30, // 42: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	22, // 43: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	31, // 44: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	45, // [45:45] is the sub-list for method output_type
-	45, // [45:45] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	29, // 40: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	30, // 41: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
+	31, // 42: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	23, // 43: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	32, // 44: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	13, // 45: millrace.facts.v1.FailedRange.last_error:type_name -> millrace.facts.v1.AttemptError
+	31, // 46: millrace.facts.v1.AttemptError.class:type_name -> millrace.v1.OutcomeClass
+	23, // 47: millrace.facts.v1.AttemptError.detail:type_name -> millrace.v1.Failure
+	48, // [48:48] is the sub-list for method output_type
+	48, // [48:48] is the sub-list for method input_type
+	48, // [48:48] is the sub-list for extension type_name
+	48, // [48:48] is the sub-list for extension extendee
+	0,  // [0:48] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }
@@ -1965,7 +2182,7 @@ func file_millrace_facts_v1_snapshot_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_snapshot_proto_rawDesc), len(file_millrace_facts_v1_snapshot_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -779,6 +779,8 @@ type HeldLease struct {
 	SharesSlot bool `protobuf:"varint,6,opt,name=shares_slot,json=sharesSlot,proto3" json:"shares_slot,omitempty"`
 	// As in Lease.
 	GpuMask uint64 `protobuf:"varint,10,opt,name=gpu_mask,json=gpuMask,proto3" json:"gpu_mask,omitempty"`
+	// As in Lease.
+	RetriesOnOtherHost bool `protobuf:"varint,11,opt,name=retries_on_other_host,json=retriesOnOtherHost,proto3" json:"retries_on_other_host,omitempty"`
 	// As in Progress. After a stop, it is the first position that has had no call.
 	ReturnedFrom  int64 `protobuf:"varint,240,opt,name=returned_from,json=returnedFrom,proto3" json:"returned_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -862,6 +864,13 @@ func (x *HeldLease) GetGpuMask() uint64 {
 		return x.GpuMask
 	}
 	return 0
+}
+
+func (x *HeldLease) GetRetriesOnOtherHost() bool {
+	if x != nil {
+		return x.RetriesOnOtherHost
+	}
+	return false
 }
 
 func (x *HeldLease) GetReturnedFrom() int64 {
@@ -3593,7 +3602,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12!\n" +
 	"\flease_number\x18\x03 \x01(\x04R\vleaseNumber\x12%\n" +
 	"\x0erequired_facts\x18\x04 \x01(\x04R\rrequiredFacts\x12\x1c\n" +
-	"\tsignature\x18\x05 \x01(\fR\tsignature\"\xa9\x02\n" +
+	"\tsignature\x18\x05 \x01(\fR\tsignature\"\xdc\x02\n" +
 	"\tHeldLease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3604,7 +3613,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vshares_slot\x18\x06 \x01(\bR\n" +
 	"sharesSlot\x12\x19\n" +
 	"\bgpu_mask\x18\n" +
-	" \x01(\x04R\agpuMask\x12$\n" +
+	" \x01(\x04R\agpuMask\x121\n" +
+	"\x15retries_on_other_host\x18\v \x01(\bR\x12retriesOnOtherHost\x12$\n" +
 	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\"o\n" +
 	"\x06Credit\x12\x16\n" +
 	"\x06leases\x18\x01 \x01(\rR\x06leases\x12M\n" +

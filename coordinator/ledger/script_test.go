@@ -523,7 +523,7 @@ func (h *harness) buildWorkerAttached(a scriptCommand) ledger.Event {
 	for _, state := range []string{"runs", "waits"} {
 		for _, name := range a.listArg(state) {
 			x := h.leaseByName(name)
-			e.Leases = append(e.Leases, &workpb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, GpuMask: x.GpuMask, SharesSlot: x.SharesSlot, HasStarted: state == "runs"})
+			e.Leases = append(e.Leases, &workpb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, GpuMask: x.GpuMask, SharesSlot: x.SharesSlot, RetriesOnOtherHost: x.RetriesOnOtherHost, HasStarted: state == "runs"})
 		}
 	}
 	for _, verb := range []string{"done", "fatal"} {

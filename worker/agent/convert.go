@@ -131,6 +131,8 @@ func heldLeaseToProto(held session.HeldLease) *workpb.HeldLease {
 		HasStarted:   held.HasStarted,
 		SharesSlot:   held.Lease.SharesSlot,
 		ReturnedFrom: active.progress.ReturnedFromPosition(),
+
+		RetriesOnOtherHost: active.lease.GetRetriesOnOtherHost(),
 	}
 }
 

@@ -266,9 +266,10 @@ func (conn *sessionConn) handleWorkerRequest(m session.WorkerRequest) {
 			x := h.Lease.Payload.(leasePayload)
 			hello.Leases = append(hello.Leases,
 				&workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, GpuMask: x.GpuMask,
-					SharesSlot:   x.SharesSlot,
-					HasStarted:   h.HasStarted,
-					ReturnedFrom: k.returnedFromByFence[x.Fence]})
+					RetriesOnOtherHost: x.RetriesOnOtherHost,
+					SharesSlot:         x.SharesSlot,
+					HasStarted:         h.HasStarted,
+					ReturnedFrom:       k.returnedFromByFence[x.Fence]})
 		}
 		c.stepIfLeader(hello)
 	}

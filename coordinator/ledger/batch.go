@@ -8,11 +8,12 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/internal/blame"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
 // A batch exists from the moment at which its range is cut from the stage's free positions until that range is done or
-// becomes free again. It outlives its leases, and so carries what must be remembered between attempts. This file
-// defines the batch and its phases; the package comment has a diagram of the transitions.
+// becomes free again. This file defines the batch and its phases; the package comment has a diagram of the transitions.
+// The history of the batch's failures is part of the durable state; see batch_failure.go.
 
 // batch is a range of positions that has been cut from its stage's input, and is not done yet.
 type batch struct {
@@ -28,64 +29,28 @@ type batch struct {
 	lease   *lease     // set if and only if the phase is batchLeased
 	retryAt model.Time // set if and only if the phase is batchDelayed
 
-	slotPolicy            slotPolicy
-	needsCrashIsolation   bool // the batch may crash workers, so it runs alone
+	leasesGranted        uint32 // the number of leases that this leader has granted or adopted
+	splitFromBatchNumber uint32 // the number of the original batch; 0 if the batch is not a part
+	wasPreempted         bool   // the batch gets only one slot, unless it needs all of a worker's memory
+	// durableFactsBeforeRetry is the number of facts up to and including the fact that postponed this retry.
+	durableFactsBeforeRetry uint64
+	// knownMinDuration is a lower bound on the batch's duration. It comes from attempts that were lost when their
+	// workers left.
+	knownMinDuration time.Duration
+
+	// The following fields describe this leader's workers, and so only decide where the batch runs next.
 	ineligibilities       ineligibilityList
 	failuresBlamedOnHosts *blame.BatchFailures // nil until a failure that a worker or its host may have caused
-	attemptHistory
-	bisectionState
-}
-
-// attemptHistory is the record of a batch's attempts.
-type attemptHistory struct {
-	leasesGranted        uint32 // the number of leases so far
-	attemptsUsed         uint32 // the attempts spent since the batch's kind last changed
-	consecutiveLosses    uint32 // how many times in a row the batch has lost its worker
-	crashCount           uint32 // how often its worker crashed
-	lastErr              attemptError
-	firstFailedAt        model.Time // when the batch or its original batch first failed; 0 for never
-	callRetriesExhausted bool       // the batch is one record whose calls have used up their retries
-	rerunForbidden       bool       // the batch has started, and may not start again
-
-	retriesOnOtherHost bool // the last lease promised that another host would retry a failed invocation
-	usedExtraAttempt   bool // the batch has been granted its extra attempt
 	// failedOnlyOnFullDisks means that all the failures behind failuresBlamedOnHosts were full disks.
 	failedOnlyOnFullDisks bool
 
 	// diskFullErr is the batch's last failure, if that failure was a full disk. A later failure clears it, unless the
 	// worker couldn't even start the batch.
-	diskFullErr       attemptError
+	diskFullErr       state.AttemptError
 	diskWaitStartedAt model.Time // when the batch first waited for disk space; 0 for never
 
-	nextCallRetryNumber uint32 // the retry number that the next lease starts at; see Lease.first_retry_number
-	// durableFactsBeforeRetry is the number of facts up to and including the fact that postponed this retry.
-	durableFactsBeforeRetry uint64
-
-	// largestInsufficientMemoryBytes is the most memory that the batch has run out of while it had a whole worker; 0 if
-	// it never has.
-	largestInsufficientMemoryBytes int64
-
-	// knownMinDuration is a lower bound on the batch's duration. It comes from attempts that were lost when their
-	// workers left.
-	knownMinDuration time.Duration
+	mergeFailure *state.RangeFailure // nil unless the batch is a merge that has failed
 }
-
-// bisectionState is a batch's state in the search for a bad record, which repeatedly halves a failed batch.
-type bisectionState struct {
-	splitFromBatchNumber        uint32 // the number of the original batch; 0 if the batch is not a part
-	attemptsInheritedFromParent uint32 // attempts spent before the batch was split off
-	attemptsBeforeBisect        uint32 // attempts spent on processing, before the search began
-	isIndivisible               bool   // a worker found no place at which to split the batch
-}
-
-// slotPolicy says how many slots a batch's leases take. A batch can only move to a higher slotPolicy, never back.
-type slotPolicy uint8
-
-const (
-	slotPolicyDefault  slotPolicy = iota // one slot, or all free slots if the batch can use them (see getsAllFreeSlots)
-	slotPolicyOneSlot                    // the batch was preempted, and now gets only one slot
-	slotPolicyAllSlots                   // the batch needs all of a worker's memory
-)
 
 // batchPhase is the state of a batch in its life cycle. The package comment has a diagram.
 type batchPhase uint8

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -34,14 +35,17 @@ func (b *batch) isAtMostOnce() bool { return b.kind == model.KindProcess && b.st
 
 // isRerunForbidden reports whether the batch may not be started again, because it has had its only attempt, its record
 // has had its last call, or it has lost too many workers.
-func (b *batch) isRerunForbidden() bool { return b.rerunForbidden && b.kind == model.KindProcess }
+func (b *batch) isRerunForbidden() bool {
+	failure := b.failure()
+	usedOnlyAttempt := failure.UsedOnlyAttempt && b.isAtMostOnce()
+	return b.kind == model.KindProcess && (usedOnlyAttempt || failure.ExtraAttemptState == state.NoAttemptLeft || failure.IsGivenUp)
+}
 
 // interruptAtMostOnceBatch records that a batch's only allowed attempt was stopped by an outside cause, and did not
 // fail by itself.
 func (l *Ledger) interruptAtMostOnceBatch(batch *batch, worker model.WorkerID, reason string) {
-	batch.rerunForbidden = true
-	batch.lastErr = attemptError{class: model.ClassExpired, reason: reason, worker: worker, attemptNumber: batch.leasesGranted}
-	l.logFailedAttempt(batch, &facts.RangeFailed{Class: model.ClassExpired, UsesAttempt: true})
+	loss := state.AttemptError{Class: model.ClassExpired, Reason: reason, Worker: worker, Attempt: batch.leasesGranted}
+	l.logFailedAttempt(batch, attemptError{AttemptError: loss}, &facts.RangeFailed{UsesAttempt: true, EndsOnlyAttempt: true})
 	l.makeBatchReady(batch)
 }
 

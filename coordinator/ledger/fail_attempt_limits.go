@@ -45,24 +45,25 @@ type attemptLimit struct {
 // wins.
 func (l *Ledger) attemptLimitFor(batch *batch) attemptLimit {
 	stage := batch.stage
+	failure := batch.failure()
 	stageLimit := stage.attemptsPerBatch()
-	batchLimit := max(stageLimit, batch.attemptsInheritedFromParent+min(stageLimit, freshAttemptsPerSplitPart))
+	batchLimit := max(stageLimit, failure.InheritedAttempts+min(stageLimit, freshAttemptsPerSplitPart))
 	startsStream := stage.role == rolePlanStream && !stage.job.PlanOnly
 	runsStream := stage.role == roleStream && batch.processesRecords()
 	hasDefaultLimit := stage.job.Settings.MaxAttempts == 0
-	exceedsWholeWorker := batch.lastErr.class == model.ClassKilledMemory && batch.slotPolicy == slotPolicyAllSlots
+	exceedsWholeWorker := failure.LastError.Class == model.ClassKilledMemory && failure.NeedsAllSlots
 
 	switch {
 	case stage.job.isMovingOutputIntoPlace():
 		return attemptLimit{maxAttempts: max(stageLimit, minMoveFilesAttempts), retriesPermanentErrors: true}
 	case stage.commitsOutput():
 		return attemptLimit{maxAttempts: max(stageLimit, minCommitAttempts), retriesPermanentErrors: true}
-	case batch.kind == model.KindPlan && batch.lastErr.class == model.ClassKilledTime:
+	case batch.kind == model.KindPlan && failure.LastError.Class == model.ClassKilledTime:
 		return attemptLimit{maxAttempts: maxTimedOutPlanAttempts}
 	case model.IsBisectOrDeadLetterLease(batch.kind):
-		// Retry even if lastErr is permanent, because it comes from processing the batch and not from this search.
+		// Retry even if the last error is permanent, because it comes from processing the batch and not from this search.
 		return attemptLimit{maxAttempts: stageLimit, retriesPermanentErrors: true}
-	case hasDefaultLimit && startsStream && batch.lastErr.class == model.ClassUnavailable:
+	case hasDefaultLimit && startsStream && failure.LastError.Class == model.ClassUnavailable:
 		// The stream can't start because its output is unavailable. Keep trying until the outage ends.
 		return attemptLimit{maxAttempts: unlimitedAttempts}
 	case hasDefaultLimit && runsStream && !exceedsWholeWorker:
@@ -75,9 +76,9 @@ func (l *Ledger) attemptLimitFor(batch *batch) attemptLimit {
 // isOutOfAttempts reports whether a batch has no attempt left, or a retry would be useless.
 func (l *Ledger) isOutOfAttempts(batch *batch) bool {
 	limit := l.attemptLimitFor(batch)
-	policy := verdict.PolicyByClass[batch.lastErr.class]
+	policy := verdict.PolicyByClass[batch.failure().LastError.Class]
 	isRetryUseless := policy.IsDeterministic && !limit.retriesPermanentErrors
-	return batch.attemptsUsed >= limit.maxAttempts || isRetryUseless
+	return batch.attemptsUsed() >= limit.maxAttempts || isRetryUseless
 }
 
 // exceedsRetryBudget reports whether the job has exceeded its retry budget.

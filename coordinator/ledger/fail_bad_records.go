@@ -34,13 +34,14 @@ func (b *batch) processesRecords() bool {
 
 // needsWholeWorker reports whether the batch must run alone, or with all of a worker's slots.
 func (b *batch) needsWholeWorker() bool {
-	return b.needsCrashIsolation || (b.slotPolicy == slotPolicyAllSlots && b.kind == model.KindProcess)
+	failure := b.failure()
+	return failure.NeedsCrashIsolation || (failure.NeedsAllSlots && b.kind == model.KindProcess)
 }
 
 // canBisect reports whether the batch may be bisected at all. If the user's code can see where batches begin and
 // end, bisection is allowed only with --max-bad.
 func (b *batch) canBisect() bool {
-	if !b.processesRecords() || b.isIndivisible {
+	if !b.processesRecords() || b.failure().IsIndivisible {
 		return false
 	}
 	stagePlan := b.stage.plan
@@ -62,59 +63,43 @@ func (s *stage) canCutAtAnyRecord() bool {
 	return cut.GetRule().IsLate() && !cut.GetWholeFiles() && !cut.GetSeen()
 }
 
-// retryBatchAsKind changes the batch's kind of lease, resets its attempts, and makes it ready.
+// retryBatchAsKind changes the batch's kind of lease, and makes it ready.
 func (l *Ledger) retryBatchAsKind(batch *batch, kind model.LeaseKind) {
-	if batch.kind == model.KindProcess {
-		batch.attemptsBeforeBisect = batch.attemptsUsed
-	}
 	batch.kind = kind
-	batch.attemptsUsed = 0
 	l.makeBatchReady(batch)
 }
 
-// handleBisectOutcome handles the cut positions that a worker has found for a failed batch.
+// handleBisectOutcome handles the cut positions that a worker has found for a failed batch. If the outcome has an
+// error, that error names the bad record.
 func (l *Ledger) handleBisectOutcome(batch *batch, outcome *workpb.Outcome) {
-	stage := batch.stage
 	batch.kind = model.KindProcess
-	batch.attemptsUsed = batch.attemptsBeforeBisect
-	if outcome.Failure != nil {
-		// Prefer the new error, because it names the bad record.
-		batch.lastErr.failure = outcome.Failure
-		batch.lastErr.reason = truncatedFailureMessage(outcome.Failure)
-	}
-
-	batch.isIndivisible = len(outcome.SplitPoints) == 0
-	if batch.isIndivisible {
+	if len(outcome.SplitPoints) == 0 {
+		l.amendFailure(batch, &facts.FailureAmended{IsIndivisible: true, Detail: outcome.Failure})
 		l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFailedBisect())
 	} else {
-		l.splitBatch(batch, outcome.SplitPoints)
+		l.splitBatch(batch, outcome.SplitPoints, outcome.Failure)
 	}
-	l.requeueJob(stage.job)
+	l.requeueJob(batch.stage.job)
 }
 
-// splitBatch replaces a batch by its parts, which inherit its failures.
-func (l *Ledger) splitBatch(whole *batch, cuts []int64) {
+// splitBatch replaces a batch by its parts, which inherit its failures. If detail is not nil, it describes the last
+// failure better than the recorded error.
+func (l *Ledger) splitBatch(whole *batch, cuts []int64, detail *pb.Failure) {
 	stage := whole.stage
-	l.logFact(&facts.RangeSplit{Range: whole.inputRange().Proto(), SplitPoints: cuts})
+	class := whole.failure().LastError.Class
+	l.logFact(&facts.RangeSplit{Range: whole.inputRange().Proto(), SplitPoints: cuts, Detail: detail})
 	// Leases for the parts depend on the split, so they must become void if a failover loses this fact.
 	stage.factsRequiredByLeases = l.state.FactCount
 	whole.setPhase(batchDropped)
 
 	// The parts are retried after a backoff only if the failure may go away with time.
-	class := whole.lastErr.class
 	needsBackoff := !verdict.PolicyByClass[class].IsDeterministic && class != model.ClassKilledMemory
 	var parts []*batch
 	from := whole.from
 	for _, to := range append(slices.Clone(cuts), int64(whole.to)) {
 		part := l.addBatch(stage, from, model.Position(to))
-		part.attemptsUsed = whole.attemptsUsed
-		part.attemptsInheritedFromParent = whole.attemptsUsed
-		part.firstFailedAt = whole.firstFailedAt
-		part.lastErr = whole.lastErr
 		part.splitFromBatchNumber = whole.rootBatchNumber()
-		part.slotPolicy = whole.slotPolicy
-		part.needsCrashIsolation = whole.needsCrashIsolation
-		part.consecutiveLosses = whole.consecutiveLosses
+		part.wasPreempted = whole.wasPreempted
 		part.failuresBlamedOnHosts = whole.failuresBlamedOnHosts
 
 		// A part may fit on a worker where the whole batch did not.
@@ -123,7 +108,7 @@ func (l *Ledger) splitBatch(whole *batch, cuts []int64) {
 		})
 
 		from = part.to
-		if needsBackoff && part.attemptsUsed < stage.attemptsPerBatch() {
+		if needsBackoff && part.attemptsUsed() < stage.attemptsPerBatch() {
 			l.backOffBatch(part)
 		} else {
 			l.makeBatchReady(part)

@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -33,30 +34,27 @@ func blameLocation(worker *workers.Worker) blame.WorkerLocation {
 }
 
 // recordFailureBlame records a failed attempt that the worker or its host may have caused.
-func (l *Ledger) recordFailureBlame(batch *batch, worker *workers.Worker, attemptErr attemptError) {
+func (l *Ledger) recordFailureBlame(batch *batch, worker *workers.Worker, attemptErr state.AttemptError) {
 	stage := batch.stage
-	policy := verdict.PolicyByClass[attemptErr.class]
-	if isSharedDiskFull(attemptErr.failure) {
+	policy := verdict.PolicyByClass[attemptErr.Class]
+	if isSharedDiskFull(attemptErr.Detail) {
 		return
 	}
 	l.jobsWithFailedAttempts[stage.job.ID] = true
 	l.recordIneligibility(batch, worker, attemptErr)
 
 	// Don't blame the host for a lack of memory while the next attempt can get more, which usually helps.
-	canGetMoreMemory := attemptErr.class == model.ClassKilledMemory && batch.slotPolicy != slotPolicyAllSlots
+	canGetMoreMemory := attemptErr.Class == model.ClassKilledMemory && !batch.failure().NeedsAllSlots
 	if policy.ReasonToAvoidHost == "" || canGetMoreMemory {
 		return
 	}
-	if attemptErr.class == model.ClassKilledMemory && batch.kind == model.KindProcess {
-		batch.largestInsufficientMemoryBytes = max(batch.largestInsufficientMemoryBytes, l.wholeWorkerMemoryBytes(batch, worker))
-	}
 	l.markBadHost(stage.job, worker, policy.ReasonToAvoidHost)
-	if model.IsWorkerSpecificFailure(attemptErr.class) {
+	if model.IsWorkerSpecificFailure(attemptErr.Class) {
 		return
 	}
 
 	// A full disk says nothing about the input, so it neither reproduces another failure nor is reproduced by one.
-	diskFull := attemptErr.class == model.ClassDiskFull
+	diskFull := attemptErr.Class == model.ClassDiskFull
 	if diskFull && batch.failuresBlamedOnHosts != nil && !batch.failedOnlyOnFullDisks {
 		return
 	}
@@ -134,7 +132,7 @@ func (l *Ledger) placementPenalty(batch *batch, worker *workers.Worker) (penalty
 	// The search for a bad record is new work until it fails itself. If it counted as a retry, saving a dead letter
 	// could wait for hours behind the items of another host.
 	failure := batch.failuresBlamedOnHosts
-	if model.IsBisectOrDeadLetterLease(batch.kind) && batch.attemptsUsed == 0 {
+	if model.IsBisectOrDeadLetterLease(batch.kind) && batch.attemptsUsed() == 0 {
 		failure = nil
 	}
 	return penalty | batch.stage.hostBlame.PlacementPenalty(l.now, blameLocation(worker), failure)
@@ -195,7 +193,7 @@ func (l *Ledger) isWorkerWorthWaitingFor(batch *batch, worker *workers.Worker) b
 
 	// A host with a stale mount is always idle. If it received the last attempt too, it would fail every job on a busy
 	// cluster. That attempt therefore also waits behind other jobs, though not behind streams, which never end.
-	if batch.lastErr.class == model.ClassUnavailable && batch.attemptsUsed+1 >= l.attemptLimitFor(batch).maxAttempts {
+	if batch.failure().LastError.Class == model.ClassUnavailable && batch.attemptsUsed()+1 >= l.attemptLimitFor(batch).maxAttempts {
 		isWorking = slices.ContainsFunc(leases, func(lease *lease) bool { return !lease.batch.stage.isUnbounded() })
 	}
 
@@ -265,7 +263,8 @@ func (l *Ledger) awaitsSecondHost(batch *batch) bool {
 
 // mayGetExtraAttempt reports whether the batch may still get the one attempt beyond its retries.
 func (b *batch) mayGetExtraAttempt() bool {
-	return b.kind == model.KindProcess && !b.stage.isUnbounded() && !b.isAtMostOnce() && !b.usedExtraAttempt
+	usedExtraAttempt := b.failure().HostToAvoid != "" || b.failure().RetriesExhausted()
+	return b.kind == model.KindProcess && !b.stage.isUnbounded() && !b.isAtMostOnce() && !usedExtraAttempt
 }
 
 // canRetryOnOtherHost reports whether an item of the batch that fails on this worker gets an extra attempt on another
@@ -276,13 +275,9 @@ func (l *Ledger) canRetryOnOtherHost(batch *batch, worker *workers.Worker) bool 
 	return batch.mayGetExtraAttempt() && failedOnlyHere && l.hasAlternativeHost(batch, worker.Host)
 }
 
-// retryOnOtherHost gives a failed invocation or call its extra attempt, which counts against no limit.
-func (l *Ledger) retryOnOtherHost(batch *batch, worker *workers.Worker, attemptErr attemptError) {
-	batch.usedExtraAttempt = true
-	l.logFailedAttempt(batch, &facts.RangeFailed{
-		Fence: attemptErr.fence.Proto(), Class: model.ClassRetryable, Detail: attemptErr.failure,
-		ItemRetriesExhausted: batch.callRetriesExhausted, HostToAvoid: worker.Host,
-		CallRetries: attemptErr.callRetries,
-	})
+// retryOnOtherHost gives a failed invocation or call its extra attempt, which counts against no limit. If isItem is
+// true, the batch consists of that one item.
+func (l *Ledger) retryOnOtherHost(batch *batch, worker *workers.Worker, attemptErr attemptError, isItem bool) {
+	l.logFailedAttempt(batch, attemptErr.asRetryable(), &facts.RangeFailed{ItemRetriesExhausted: isItem, HostToAvoid: worker.Host})
 	l.makeBatchReady(batch)
 }

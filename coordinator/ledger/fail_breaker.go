@@ -3,13 +3,12 @@ package ledger
 import (
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
@@ -36,35 +35,34 @@ func (b *circuitBreaker) isClosed() bool { return b.cooldown == 0 }
 // maxTrialsWithoutSuccess is how many failed trials are tolerated in a stage in which no batch has succeeded.
 const maxTrialsWithoutSuccess = 1
 
-// recordBreakerFailure counts a failure. It opens the breaker after many identical errors, and doubles the cooldown
-// after a failed trial. If no batch has ever succeeded, it fails the job instead of waiting further.
-func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
+// recordBreakerFailure counts a failure that is not logged yet. It opens the breaker after many identical errors, and
+// doubles the cooldown after a failed trial. If no batch has ever succeeded, it reports that further waiting is futile.
+func (l *Ledger) recordBreakerFailure(batch *batch, attemptErr state.AttemptError) (isFutile bool) {
 	stage := batch.stage
 	breaker := &stage.breaker
 	breaker.lastTrialRootBatchNumber = 0
 
 	switch {
 	case breaker.isClosed():
-		if batch.suggestsBadData() {
-			return
+		if batch.suggestsBadData(attemptErr.Class) {
+			return false
 		}
-		breaker.addFailedRange(batch.from, batch.to, protocol.FailureFingerprint(failure))
+		breaker.addFailedRange(batch.from, batch.to, protocol.FailureFingerprint(attemptErr.Detail))
 		if len(breaker.failedRanges.List) < max(l.cfg.BreakerFailureThreshold, stage.leaseCount) {
-			return
+			return false
 		}
 		breaker.cooldown = l.cfg.BackoffMin
-		breaker.errorMessage = batch.lastErr.reason
+		breaker.errorMessage = attemptErrorMessage(attemptErr)
 	case l.now < stage.pause.nextTrialAt:
 		// This was no trial: the attempt started before the breaker opened.
-		return
+		return false
 	case breaker.failedTrialBatches >= maxTrialsWithoutSuccess && stage.hasNoSuccessThisRun() && !l.awaitsSecondHost(batch):
-		l.failJobWithNote(batch, note.NoBatchSucceeded.New("detail", ", and all failed with the same error"))
-		return
+		return true
 	case breaker.cooldown >= l.cfg.MaxBreakerCooldown && stage.freePositions.PositionCount == 0:
 		// Only failed batches remain, and they may simply have bad data, so stop waiting for an outage to end.
 		*breaker = circuitBreaker{isDisabled: true}
 		stage.pause = stagePause{}
-		return
+		return false
 	default:
 		breaker.failedTrialBatches++
 		breaker.cooldown = min(2*breaker.cooldown, l.cfg.MaxBreakerCooldown)
@@ -72,6 +70,7 @@ func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 
 	trigger := placement.Reason{Kind: placement.BreakerOpen, Detail: breaker.errorMessage, Count: len(breaker.failedRanges.List)}
 	l.pauseStage(stage, trigger, breaker.cooldown, model.Never)
+	return false
 }
 
 // addFailedRange counts a range that has failed. If its error differs from the earlier errors, the count starts over.
@@ -102,7 +101,7 @@ func (l *Ledger) pickBreakerTrialBatch(stage *stage, worker *workers.Worker) (be
 	}
 
 	for _, batch := range stage.readyBatches {
-		if (best == nil || batch.attemptsUsed <= best.attemptsUsed) && canPlace(batch) {
+		if (best == nil || batch.attemptsUsed() <= best.attemptsUsed()) && canPlace(batch) {
 			best = batch
 		}
 	}
@@ -116,14 +115,14 @@ func (s *stage) hasNoSuccessThisRun() bool {
 
 // failureMayTripBreaker reports whether a failure of the batch can indicate an outage. Failures of retried dead letters
 // don't count, because these records are expected to fail again with the same error.
-func (b *batch) failureMayTripBreaker() bool {
+func (b *batch) failureMayTripBreaker(endsOnlyAttempt bool) bool {
 	switch stage := b.stage; {
 	case !b.processesRecords() || stage.isRetryingDeadLetters() || stage.breaker.isDisabled:
 		return false
 	case stage.mayHaveBadDataInEveryBatch():
 		return !b.canBisect()
 	}
-	return !b.isRerunForbidden()
+	return !endsOnlyAttempt && !b.isRerunForbidden()
 }
 
 // isRetryingDeadLetters reports whether the stage may be running only former dead letters. This is true during the
@@ -133,15 +132,15 @@ func (s *stage) isRetryingDeadLetters() bool {
 	return s.job.ProgressBeforeRetry != nil || (retriedWithoutSuccess && s.job.allowsBadRecords())
 }
 
-// suggestsBadData reports whether a batch has probably failed because of its own data rather than an outage. That can
-// be assumed only if other batches of the stage have succeeded.
-func (b *batch) suggestsBadData() bool {
+// suggestsBadData reports whether a batch that has just failed with the given class has probably done so because of its
+// own data rather than an outage. That can be assumed only if other batches of the stage have succeeded.
+func (b *batch) suggestsBadData(class model.OutcomeClass) bool {
 	if b.stage.hasNoSuccessThisRun() {
 		return false
 	}
-	isPermanent := verdict.PolicyByClass[b.lastErr.class].IsDeterministic
-	isPartOfFailedBatch := b.attemptsInheritedFromParent > 0
-	othersSucceededMeanwhile := b.stage.lastSuccessAt > b.firstFailedAt
+	isPermanent := verdict.PolicyByClass[class].IsDeterministic
+	isPartOfFailedBatch := b.failure().InheritedAttempts > 0
+	othersSucceededMeanwhile := b.stage.durable.HasSucceededSince(b.failure())
 	return isPermanent || isPartOfFailedBatch || othersSucceededMeanwhile
 }
 

@@ -7,6 +7,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -23,10 +24,6 @@ import (
 // worker count.
 const maxIsolatedCrashes = 3
 
-// lossesBeforeIsolation is how many times in a row a batch may lose its worker before the batch must run alone. This
-// catches crashes that are never reported, as when the OS kills the supervisor along with its worker.
-const lossesBeforeIsolation = 5
-
 // isolateCrashedBatch handles a batch that was running when its worker crashed, so that the batch next runs alone. The
 // crash doesn't count as a failed attempt.
 func (l *Ledger) isolateCrashedBatch(lease *lease, took time.Duration) {
@@ -35,16 +32,11 @@ func (l *Ledger) isolateCrashedBatch(lease *lease, took time.Duration) {
 	l.counters.countFailedAttempt(model.ClassCrashed)
 	job.unloggedSlotTime.Retried += took
 	batch.stage.bottleneckMetrics.RecordFailedAttempt(took / time.Duration(max(lease.slots, 1)))
-	l.logFact(&facts.RangeCrashed{Kind: batch.kind, Range: batch.inputRange().Proto(), WasIsolated: lease.hasWorkerToItself})
+	l.logCrash(lease)
 
-	batch.needsCrashIsolation = true
-	batch.crashCount++
-	// A driver that exhausts its worker's memory is sometimes reported as crashed, and sometimes falls silent first.
-	if !batch.isStreamDriver() {
-		batch.consecutiveLosses = 0
-	}
+	crash := state.AttemptError{Class: model.ClassCrashed, Worker: lease.worker.ID, Attempt: batch.leasesGranted}
 	if lease.hasWorkerToItself {
-		l.recordFailureBlame(batch, lease.worker, attemptError{class: model.ClassCrashed})
+		l.recordFailureBlame(batch, lease.worker, crash)
 	}
 
 	if !lease.hasWorkerToItself || job.WorkerCrashCount < maxIsolatedCrashes {
@@ -53,13 +45,12 @@ func (l *Ledger) isolateCrashedBatch(lease *lease, took time.Duration) {
 		return
 	}
 
-	batch.lastErr = attemptError{class: model.ClassCrashed, worker: lease.worker.ID, attemptNumber: batch.leasesGranted}
 	what := "planning"
 	if stage := batch.stage; stage.plan != nil {
 		what = "stage " + model.StageLabel(job.Plan, stage.index)
 	}
 	times := fmt.Sprint(job.WorkerCrashCount)
-	l.failJobForKillingWorkers(batch, note.WorkerCrashed.New("stage", what, "times", times, "crash", formatCrash(lease.worker)))
+	l.failJobForKillingWorkers(batch, crash, note.WorkerCrashed.New("stage", what, "times", times, "crash", formatCrash(lease.worker)))
 }
 
 // formatCrash describes a worker's last crash.
@@ -86,13 +77,13 @@ func (l *Ledger) preemptLongIsolatedLease(worker *workers.Worker) {
 	}
 
 	const maxDoublings = 16
-	doublings := min(lease.batch.crashCount, maxDoublings)
+	doublings := min(lease.batch.failure().CrashCount, maxDoublings)
 	isTooLong := l.timeWithoutProgress(lease) > l.cfg.NoProgressTimeout<<doublings
 	if lease.batch.stage.isUnbounded() {
 		isTooLong = l.now.Sub(lease.grantedAt) > l.cfg.Fleet.LeaseDuration<<doublings
 	}
 	if isTooLong {
-		lease.batch.needsCrashIsolation = false
+		l.amendFailure(lease.batch, &facts.FailureAmended{EndsIsolation: true})
 		l.endLease(lease, endPreempted, "the batch has run alone for long, without a crash")
 	}
 }
@@ -108,7 +99,7 @@ func (l *Ledger) evictStreamsForIsolation(worker *workers.Worker) {
 	}
 
 	awaitsEmptyWorker := func(batch *batch) bool {
-		return batch.needsCrashIsolation && l.inLeasableRange(batch) && l.checkPlacement(batch, worker).Kind == placement.NeedsIdleWorker
+		return batch.needsCrashIsolation() && l.inLeasableRange(batch) && l.checkPlacement(batch, worker).Kind == placement.NeedsIdleWorker
 	}
 	batch := c.job().findReadyBatch(awaitsEmptyWorker)
 	if batch == nil {

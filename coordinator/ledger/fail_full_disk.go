@@ -9,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 )
@@ -30,15 +31,27 @@ func isSharedDiskFull(f *pb.Failure) bool {
 
 // prefixWorkerName adds the worker's name to an error about the worker's own full disk, unless there is only one
 // worker.
-func (l *Ledger) prefixWorkerName(e attemptError) attemptError {
+func (l *Ledger) prefixWorkerName(e state.AttemptError) state.AttemptError {
 	hasOneWorker := l.cfg.InProcessWorker && l.cfg.PlanningWorkerName == ""
-	if hasOneWorker || e.failure == nil || isSharedDiskFull(e.failure) {
+	if hasOneWorker || e.Detail == nil || isSharedDiskFull(e.Detail) {
 		return e
 	}
-	e.failure = model.ShallowCopy(e.failure)
-	e.failure.Message = string(e.worker) + ": " + e.failure.Message
-	e.reason = truncatedFailureMessage(e.failure)
+	e.Detail = model.ShallowCopy(e.Detail)
+	e.Detail.Message = string(e.Worker) + ": " + e.Detail.Message
 	return e
+}
+
+// trackFullDisk remembers a failure that was a full disk, and forgets it once the batch has failed in another way.
+func (l *Ledger) trackFullDisk(batch *batch, attemptErr state.AttemptError) {
+	switch {
+	case attemptErr.Class == model.ClassDiskFull:
+		batch.diskFullErr = l.prefixWorkerName(attemptErr)
+		if note.StoreFull.Caused(attemptErr.Detail) {
+			l.markStoreFull()
+		}
+	case !model.IsWorkerSpecificFailure(attemptErr.Class):
+		batch.diskFullErr = state.AttemptError{}
+	}
 }
 
 // hitFullDiskOn reports whether the batch has failed on this worker because of a full disk, since the batch last
@@ -62,22 +75,15 @@ func (l *Ledger) pauseForDiskSpace(batch *batch) {
 
 	switch {
 	case l.cfg.InProcessWorker:
-		l.failJobForFullDisk(batch, ReasonFailedPermanently)
+		l.failJobWithError(batch, batch.diskFullErr, ReasonFailedPermanently)
 	case l.now >= failsAt:
-		l.failJobForFullDisk(batch, fmt.Sprintf("the job has waited %d minutes for room", int(diskSpaceTimeout.Minutes())))
+		l.failJobWithError(batch, batch.diskFullErr, fmt.Sprintf("the job has waited %d minutes for room", int(diskSpaceTimeout.Minutes())))
 	default:
 		waited := l.now.Sub(batch.diskWaitStartedAt)
 		backoff := min(max(waited/4, minDiskFullPause), maxDiskFullPause, failsAt.Sub(l.now))
 		l.delayBatch(batch, backoff)
-		l.pauseStage(stage, placement.Reason{Kind: placement.AwaitsDiskSpace, Detail: batch.diskFullErr.reason}, backoff, failsAt)
+		trigger := placement.Reason{Kind: placement.AwaitsDiskSpace, Detail: attemptErrorMessage(batch.diskFullErr)}
+		l.pauseStage(stage, trigger, backoff, failsAt)
 		l.awaitTrial(stage, stage.pause.nextTrialAt)
 	}
-}
-
-// failJobForFullDisk fails a job with the error that names the full disk.
-func (l *Ledger) failJobForFullDisk(batch *batch, reason string) {
-	if !batch.mayBeBeyondRowLimit() {
-		batch.lastErr = batch.diskFullErr
-	}
-	l.failJobWithReason(batch, reason)
 }

@@ -7,6 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/note"
 )
@@ -61,15 +62,15 @@ func (list *ineligibilityList) put(entry ineligibility) {
 
 // recordIneligibility excludes a worker from a batch or its stage, if the failure shows that the worker lacks
 // something.
-func (l *Ledger) recordIneligibility(batch *batch, worker *workers.Worker, attemptErr attemptError) {
+func (l *Ledger) recordIneligibility(batch *batch, worker *workers.Worker, attemptErr state.AttemptError) {
 	stage := batch.stage
 	entry := ineligibility{
 		worker: worker.ID, host: worker.Host, pool: l.workerPool(worker), startedAt: l.now, expiresAt: model.Never,
-		incarnation: worker.Incarnation, class: attemptErr.class, reason: attemptErr.reason,
-		causes: attemptErr.failure.GetNotes(), missingFilesView: viewIfFilesAreMissing(worker, attemptErr.class, attemptErr.failure),
+		incarnation: worker.Incarnation, class: attemptErr.Class, reason: attemptErrorMessage(attemptErr),
+		causes: attemptErr.Detail.GetNotes(), missingFilesView: viewIfFilesAreMissing(worker, attemptErr.Class, attemptErr.Detail),
 	}
 
-	switch attemptErr.class {
+	switch attemptErr.Class {
 	case model.ClassIneligible:
 		stage.ineligibilities.put(entry)
 	case model.ClassInputMissing:
@@ -120,7 +121,7 @@ func (l *Ledger) failOrPauseIfIneligible(batch *batch) {
 	// Space may be freed, so make the workers with full disks eligible again, and retry them after a pause.
 	batch.ineligibilities = slices.DeleteFunc(batch.ineligibilities, isDiskFull)
 	l.needsOfferToAllWorkers = true
-	if batch.diskFullErr.class == model.ClassDiskFull {
+	if batch.diskFullErr.Class == model.ClassDiskFull {
 		l.pauseForDiskSpace(batch)
 	}
 	l.failOrPauseIfIneligible(batch) // check again, because those workers may have left
@@ -143,12 +144,12 @@ func (l *Ledger) hasCandidateWorker(batch *batch) bool {
 
 // failJobForNoEligibleWorker fails a job because no worker can run one of its batches.
 func (l *Ledger) failJobForNoEligibleWorker(batch *batch) {
-	batch.lastErr = attemptError{class: model.ClassIneligible}
+	lastErr := state.AttemptError{Class: model.ClassIneligible}
 	if len(batch.ineligibilities) > 0 {
-		batch.lastErr.class = model.ClassInputMissing
+		lastErr.Class = model.ClassInputMissing
 	}
 	if l.cfg.InProcessWorker {
-		l.failJobWithReason(batch, ReasonFailedPermanently)
+		l.failJobWithError(batch, lastErr, ReasonFailedPermanently)
 		return
 	}
 	reasons := formatIneligibleWorkers(l.ineligibleWorkers(batch))
@@ -156,9 +157,9 @@ func (l *Ledger) failJobForNoEligibleWorker(batch *batch) {
 	first := all[0]
 	// If every worker has found a modified file, the workers are not at fault.
 	if !slices.ContainsFunc(all, func(x ineligibility) bool { return !note.IndicatesModifiedInput(x.causes) }) {
-		l.failJobWithReason(batch, reasons, first.causes...)
+		l.failJobWithError(batch, lastErr, reasons, first.causes...)
 		return
 	}
 	cause := note.NoEligibleWorker.New("reasons", reasons)
-	l.failJobWithReason(batch, cause.Text, append([]*pb.Note{cause}, first.causes...)...)
+	l.failJobWithError(batch, lastErr, cause.Text, append([]*pb.Note{cause}, first.causes...)...)
 }

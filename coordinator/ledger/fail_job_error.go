@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/model"
@@ -28,32 +30,36 @@ const retryBudgetExhaustedSuffix = ", and the job has used up its retry budget"
 // failJobWithReason fails a job because of a failed batch. If the job may reach its LIMIT without that batch, the batch
 // is parked instead, and the job continues.
 func (l *Ledger) failJobWithReason(batch *batch, reason string, causes ...*pb.Note) {
+	l.failJobWithError(batch, batch.failure().LastError, reason, causes...)
+}
+
+// failJobWithError is like failJobWithReason, but takes a last error that is not in the batch's record.
+func (l *Ledger) failJobWithError(batch *batch, lastErr state.AttemptError, reason string, causes ...*pb.Note) {
 	if batch.mayBeBeyondRowLimit() {
 		l.parkBatch(batch, batchParked)
 		return
 	}
 
 	stage := batch.stage
-	lastErr := &batch.lastErr
 	failure := &facts.JobFailure{
-		Class:            lastErr.class,
+		Class:            lastErr.Class,
 		Reason:           reason,
 		ReasonNotes:      causes,
-		Detail:           lastErr.failure,
-		RetriesExhausted: batch.attemptsUsed >= stage.attemptsPerBatch() || stage.job.exceedsRetryBudget(),
+		Detail:           lastErr.Detail,
+		RetriesExhausted: batch.attemptsUsed() >= stage.attemptsPerBatch() || stage.job.exceedsRetryBudget(),
 	}
 	// The job has no retries, so don't report that its retries are used up. The extra call was not a retry.
-	if batch.callRetriesExhausted && stage.userCallTraits().GetRetries() == 0 {
+	if batch.failure().RetriesExhausted() && stage.userCallTraits().GetRetries() == 0 {
 		failure.RetriesExhausted = false
 	}
-	batch.fillFailureDetails(failure)
+	batch.fillFailureDetails(failure, lastErr.Attempt)
 
-	if first := l.firstLoggedFailure(batch); first != nil {
-		failure.Class = first.Class
-		failure.Detail = first.Detail
+	if first := l.firstLoggedFailure(batch, lastErr.Class); first != nil {
+		failure.Class = first.FirstClass
+		failure.Detail = first.FirstDetail
 		failure.Attempt = 1
 	}
-	failure.Detail = l.annotateWithTriedHosts(batch, failure.Detail)
+	failure.Detail = l.annotateWithTriedHosts(batch, lastErr, failure.Detail)
 	l.failJobAtBatch(batch, failure)
 }
 
@@ -82,14 +88,14 @@ func (l *Ledger) retryBatchNeededForRowLimit(stage *stage) {
 	}
 }
 
-// fillFailureDetails fills in the fields of a job's failure that identify the batch.
-func (b *batch) fillFailureDetails(failure *facts.JobFailure) {
+// fillFailureDetails fills in the fields of a job's failure that identify the batch and its failed attempt.
+func (b *batch) fillFailureDetails(failure *facts.JobFailure, attempt uint32) {
 	const maxSplits = 100 // how many input splits are kept for replaying the batch
 	splits := b.sourceSplits()
 	failure.Kind = b.originalKind()
 	failure.Range = b.inputRange().Proto()
 	failure.Batch = b.number
-	failure.Attempt = max(b.lastErr.attemptNumber, 1)
+	failure.Attempt = max(attempt, 1)
 	failure.Splits = slices.Clone(splits[:min(len(splits), maxSplits)])
 }
 
@@ -103,42 +109,42 @@ func (b *batch) originalKind() model.LeaseKind {
 
 // firstLoggedFailure returns the first logged error of a batch, which is usually the cause of the later
 // ones. It returns nil if there is none, or if the last error says more.
-func (l *Ledger) firstLoggedFailure(batch *batch) *state.RangeFailure {
-	span := batch.stage.durable.FailedRanges.FindExact(batch.from, batch.to)
-	if span == nil || span.Value.Detail == nil {
+func (l *Ledger) firstLoggedFailure(batch *batch, last model.OutcomeClass) *state.RangeFailure {
+	failure := batch.failure()
+	if failure.FirstDetail == nil {
 		return nil
 	}
 
 	isQuotedInReason := func(c model.OutcomeClass) bool { return model.IsWorkerSpecificFailure(c) && !l.cfg.InProcessWorker }
-	switch last := batch.lastErr.class; {
-	case verdict.PolicyByClass[last].FailsJob, last == model.ClassCrashed, batch.isIndivisible:
+	switch {
+	case verdict.PolicyByClass[last].FailsJob, last == model.ClassCrashed, failure.IsIndivisible:
 		// The last error is final, or names the bad record.
 		return nil
 	case last == model.ClassUnavailable, last == model.ClassDiskFull:
 		// The last error is the real cause: without the outage or the full disk, the job might have continued.
 		return nil
-	case isQuotedInReason(last) || isQuotedInReason(span.Value.Class):
+	case isQuotedInReason(last) || isQuotedInReason(failure.FirstClass):
 		// failJobForNoEligibleWorker has already put the error into the job's reason.
 		return nil
 	}
-	return &span.Value
+	return failure
 }
 
 // annotateWithTriedHosts returns a batch's final error, which may be nil, with the hosts that may have caused it. It
 // names the host if the batch has failed on only one. After an outage, it names every host that was tried.
-func (l *Ledger) annotateWithTriedHosts(batch *batch, failure *pb.Failure) *pb.Failure {
+func (l *Ledger) annotateWithTriedHosts(batch *batch, lastErr state.AttemptError, failure *pb.Failure) *pb.Failure {
 	hosts := batch.failuresBlamedOnHosts.FailedHosts()
-	if failure != nil && len(hosts) > 1 && batch.lastErr.class == model.ClassUnavailable {
+	if failure != nil && len(hosts) > 1 && lastErr.Class == model.ClassUnavailable {
 		failure = model.ShallowCopy(failure)
 		failure.Message += " (tried on hosts " + strings.Join(hosts, ", ") + ")"
 		return failure
 	}
 
 	at, isOnly := batch.failuresBlamedOnHosts.SoleFailureLocation()
-	if !isOnly || batch.lastErr.class == model.ClassDiskFull {
+	if !isOnly || lastErr.Class == model.ClassDiskFull {
 		return failure
 	}
-	mayBeHostsFault := verdict.PolicyByClass[batch.lastErr.class].ReasonToAvoidHost != "" || batch.isInvocationFailure(batch.lastErr)
+	mayBeHostsFault := verdict.PolicyByClass[lastErr.Class].ReasonToAvoidHost != "" || batch.isInvocationFailure(lastErr)
 	if worker := l.fleet.Get(at.Worker); worker != nil && mayBeHostsFault {
 		return l.annotateWithHost(failure, worker)
 	}
@@ -160,7 +166,7 @@ func (l *Ledger) annotateWithHost(failure *pb.Failure, worker *workers.Worker) *
 		return failure
 	}
 
-	failure = model.ShallowCopy(failure)
+	failure = proto.CloneOf(failure) // the original's bad records may be part of the state
 	failure.Message += suffix
 	for _, bad := range failure.BadRecords {
 		bad.Reason += suffix
@@ -169,16 +175,17 @@ func (l *Ledger) annotateWithHost(failure *pb.Failure, worker *workers.Worker) *
 }
 
 func attemptsExhaustedMessage(batch *batch) string {
-	if batch.lastErr.class == model.ClassExpired && batch.consecutiveLosses > 0 {
+	lastErr := batch.failure().LastError
+	if lastErr.Class == model.ClassExpired && batch.failure().ConsecutiveLosses > 0 {
 		return formatLostBatchReason(batch)
 	}
 	message := "a batch failed"
-	if batch.attemptsUsed > 1 {
-		message += fmt.Sprintf(" %d times", batch.attemptsUsed)
+	if batch.attemptsUsed() > 1 {
+		message += fmt.Sprintf(" %d times", batch.attemptsUsed())
 	}
 	// No worker has reported this timeout: the ledger itself stopped the attempt.
-	if batch.lastErr.class == model.ClassKilledTime && batch.lastErr.failure == nil && batch.lastErr.reason != "" {
-		message += ": " + batch.lastErr.reason
+	if lastErr.Class == model.ClassKilledTime && lastErr.Detail == nil && lastErr.Reason != "" {
+		message += ": " + lastErr.Reason
 	}
 	return message
 }

@@ -22,15 +22,24 @@ func (l *Ledger) wholeWorkerMemoryBytes(batch *batch, worker *workers.Worker) in
 	return bytesPerSlot * int64(l.nonDriverSlots(worker))
 }
 
+// exhaustedWholeWorkerBytes returns the memory that a failed batch has run out of although it had all of its worker's
+// slots. It returns 0 for any other failure.
+func (l *Ledger) exhaustedWholeWorkerBytes(batch *batch, worker *workers.Worker, class model.OutcomeClass) int64 {
+	if class != model.ClassKilledMemory || batch.kind != model.KindProcess || !batch.failure().NeedsAllSlots {
+		return 0
+	}
+	return l.wholeWorkerMemoryBytes(batch, worker)
+}
+
 // hasClearlyMoreMemory reports whether a worker offers a batch clearly more memory than the batch has run out of.
 func (l *Ledger) hasClearlyMoreMemory(batch *batch, worker *workers.Worker) bool {
-	return float64(l.wholeWorkerMemoryBytes(batch, worker)) >= largerMemoryFactor*float64(batch.largestInsufficientMemoryBytes)
+	return float64(l.wholeWorkerMemoryBytes(batch, worker)) >= largerMemoryFactor*float64(batch.failure().InsufficientMemoryBytes)
 }
 
 // awaitsLargerWorker reports whether a batch has run out of a whole worker's memory, and a clearly larger worker could
 // run it. A stream never waits like this, because it produces no results in the meantime.
 func (l *Ledger) awaitsLargerWorker(batch *batch) bool {
-	if batch.largestInsufficientMemoryBytes == 0 || batch.kind != model.KindProcess || batch.stage.isUnbounded() {
+	if batch.failure().InsufficientMemoryBytes == 0 || batch.kind != model.KindProcess || batch.stage.isUnbounded() {
 		return false
 	}
 	return l.hasEligibleWorker(batch, func(worker *workers.Worker) bool {

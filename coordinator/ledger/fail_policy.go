@@ -7,6 +7,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/base/doubling"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
@@ -15,24 +17,21 @@ import (
 
 // This file is the entry point for a failed attempt. handleFailedAttempt takes these steps:
 //
-//  1. It updates the metrics and the batch's history. A failed program invocation without a retry left leaves
-//     this path, and continues in fail_program_invocations.go.
+//  1. It updates the metrics. A failed program invocation without a retry left leaves this path, and continues
+//     in fail_program_invocations.go.
 //  2. It records which host may be to blame (fail_blame.go), and whether the failure suggests an outage
 //     (fail_breaker.go).
-//  3. It logs the failure, asks package verdict whether to retry, split or give up the batch, and applies that
-//     verdict (fail_verdict.go). If the job must fail, fail_job_error.go builds its error.
+//  3. It logs the failure, which updates the batch's record (batch_failure.go).
+//  4. It asks package verdict whether to retry, split or give up the batch, and applies that verdict
+//     (fail_verdict.go). If the job must fail, fail_job_error.go builds its error.
 //
 // A failure's class, such as ClassDiskFull, selects a row of verdict.PolicyByClass. ClassExpired is a loss: the lease
 // or its output was lost, rather than the batch having failed.
 
-// attemptError describes a failed attempt.
+// attemptError describes a failed attempt that is not logged yet.
 type attemptError struct {
-	class         model.OutcomeClass
-	failure       *pb.Failure // the worker's error, or nil
-	reason        string      // the message for people
-	fence         model.Fence // set if the worker reported the failure
-	worker        model.WorkerID
-	attemptNumber uint32 // the number of the attempt that reported the worker's error
+	state.AttemptError
+	fence model.Fence // set if the worker reported the failure
 
 	// callRetries is the number of calls that the attempt has retried. It is 0 if another fact already logs that
 	// number.
@@ -47,74 +46,51 @@ func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took
 		return
 	}
 
-	attemptErr.worker = lease.worker.ID
-	attemptErr.attemptNumber = batch.leasesGranted
-	policy := verdict.PolicyByClass[attemptErr.class]
+	attemptErr.Worker = lease.worker.ID
+	attemptErr.Attempt = batch.leasesGranted
 	timePerSlot := took / time.Duration(max(lease.slots, 1))
-	if attemptErr.class == model.ClassDiskFull {
-		stage.bottleneckMetrics.RecordDiskFull(timePerSlot, truncatedFailureMessage(attemptErr.failure))
+	if attemptErr.Class == model.ClassDiskFull {
+		stage.bottleneckMetrics.RecordDiskFull(timePerSlot, truncatedFailureMessage(attemptErr.Detail))
 	} else {
 		stage.bottleneckMetrics.RecordFailedAttempt(timePerSlot)
 	}
 
-	isLoss := attemptErr.class == model.ClassExpired
+	isLoss := attemptErr.Class == model.ClassExpired
 	// A job that the planner refuses, as for a typo in its query, says nothing about the cluster's health.
-	isRefusal := batch.kind == model.KindPlan && attemptErr.class == model.ClassFatal
+	isRefusal := batch.kind == model.KindPlan && attemptErr.Class == model.ClassFatal
 	if !isLoss && !isRefusal {
 		l.fleet.RecordFailure(lease.worker)
 	}
 
-	isInvocation := batch.kind == model.KindProcess && batch.isInvocationFailure(attemptErr)
-	if isInvocation && !batch.shouldRetryInvocation(attemptErr.class) {
+	isInvocation := batch.kind == model.KindProcess && batch.isInvocationFailure(attemptErr.AttemptError)
+	if isInvocation && !batch.shouldRetryInvocation(attemptErr.Class) {
 		stage.job.unloggedSlotTime.Retried += took
-		l.handleFinalInvocationFailure(batch, lease.worker, attemptErr)
+		l.handleFinalInvocationFailure(lease, attemptErr)
 		l.requeueJob(stage.job)
 		return
 	}
 
 	if !isRefusal {
-		l.counters.countFailedAttempt(attemptErr.class)
+		l.counters.countFailedAttempt(attemptErr.Class)
 	}
-	if !model.IsWorkerSpecificFailure(attemptErr.class) && !batch.isAtMostOnce() {
+	if !model.IsWorkerSpecificFailure(attemptErr.Class) && !batch.isAtMostOnce() {
 		lease.recordLostCalls()
 	}
-	l.updateAttemptHistory(batch, attemptErr)
+	l.trackFullDisk(batch, attemptErr.AttemptError)
 	if isLoss {
 		l.logFact(&facts.LeaseLost{Job: uint64(stage.job.ID)})
 		l.emit(ReportLostBatch{
-			Job: stage.job.ID, Batch: batch.number, Attempt: attemptErr.attemptNumber, Worker: attemptErr.worker,
-			Reason: attemptErr.reason,
+			Job: stage.job.ID, Batch: batch.number, Attempt: attemptErr.Attempt, Worker: attemptErr.Worker,
+			Reason: attemptErrorMessage(attemptErr.AttemptError),
 		})
 	} else {
-		l.recordFailureBlame(batch, lease.worker, attemptErr)
+		l.recordFailureBlame(batch, lease.worker, attemptErr.AttemptError)
 	}
 
-	countsForBreaker := policy.MayBeOutage && !isInvocation && batch.failureMayTripBreaker()
 	kindBeforeVerdict := batch.kind
-	if countsForBreaker {
-		l.recordBreakerFailure(batch, attemptErr.failure)
-	}
-	// The next leader must learn that a batch has had its only attempt, whatever the class of its failure.
-	usedOnlyAttempt := batch.isAtMostOnce() && batch.rerunForbidden
-	switch {
-	case attemptErr.class == model.ClassDiskFull && !usedOnlyAttempt:
-		// Don't log this failure, because the log may be on the same full disk.
-		l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFailure(attemptErr.class))
-	case !countsForBreaker || stage.breaker.isClosed():
-		l.logFailedAttempt(batch, &facts.RangeFailed{
-			Fence:       attemptErr.fence.Proto(),
-			Class:       attemptErr.class,
-			Detail:      attemptErr.failure,
-			UsesAttempt: policy.CountsAgainstRetryLimit || usedOnlyAttempt,
-			CallRetries: attemptErr.callRetries,
-		})
-		l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFailure(attemptErr.class))
-	case batch.phase == batchUndecided:
-		// The breaker is open and has not failed the job, so retry the batch without using an attempt.
-		l.makeBatchReady(batch)
-	}
+	l.logAndJudgeFailure(batch, lease.worker, attemptErr, isInvocation)
 
-	if attemptErr.class == model.ClassIneligible {
+	if attemptErr.Class == model.ClassIneligible {
 		l.recheckStageEligibility(stage)
 	}
 	if batch.kind == model.KindBisect && kindBeforeVerdict != model.KindBisect {
@@ -125,82 +101,61 @@ func (l *Ledger) handleFailedAttempt(lease *lease, attemptErr attemptError, took
 	l.requeueJob(stage.job)
 }
 
-// updateAttemptHistory adds a failed attempt to the batch's history. It also decides which error the batch keeps as
-// lastErr, because the latest error is not always the most informative one.
-func (l *Ledger) updateAttemptHistory(batch *batch, attemptErr attemptError) {
-	policy := verdict.PolicyByClass[attemptErr.class]
-	isDiskFull := attemptErr.class == model.ClassDiskFull
-	isWorkerSpecific := model.IsWorkerSpecificFailure(attemptErr.class)
-
+// logAndJudgeFailure works out what a failed attempt costs its batch, logs that, and applies the verdict.
+func (l *Ledger) logAndJudgeFailure(batch *batch, worker *workers.Worker, attemptErr attemptError, isInvocation bool) {
+	class := attemptErr.Class
+	policy := verdict.PolicyByClass[class]
 	// The only allowed attempt is not used up if the worker couldn't even start the program.
-	if batch.isAtMostOnce() && !isWorkerSpecific {
-		batch.rerunForbidden = true
+	endsOnlyAttempt := batch.isAtMostOnce() && (!model.IsWorkerSpecificFailure(class) || batch.isRerunForbidden())
+
+	isOutage, isWaitFutile := false, false
+	countsForBreaker := policy.MayBeOutage && !isInvocation && batch.failureMayTripBreaker(endsOnlyAttempt)
+	if countsForBreaker {
+		isWaitFutile = l.recordBreakerFailure(batch, attemptErr.AttemptError)
+		isOutage = !batch.stage.breaker.isClosed()
 	}
-	if attemptErr.class == model.ClassExpired {
-		batch.consecutiveLosses++
-		batch.needsCrashIsolation = batch.needsCrashIsolation || batch.consecutiveLosses >= lossesBeforeIsolation
-	} else if !isDiskFull { // the worker survived, so reset the count of losses
-		batch.consecutiveLosses = 0
-		batch.needsCrashIsolation = false
+
+	// A full disk says nothing about the batch, and the log may be on the same disk. However, the next leader must
+	// learn that a batch has had its only attempt, whatever the class of its failure.
+	if class == model.ClassDiskFull {
+		attemptErr.AttemptError = batch.diskFullErr
+	}
+	if class != model.ClassDiskFull || endsOnlyAttempt {
+		l.logFailedAttempt(batch, attemptErr, &facts.RangeFailed{
+			UsesAttempt:             (policy.CountsAgainstRetryLimit && !isOutage) || endsOnlyAttempt,
+			EndsOnlyAttempt:         endsOnlyAttempt,
+			DuringOutage:            isOutage,
+			FailsJob:                policy.FailsJob || l.isSearchEndedByOutage(batch, class),
+			InsufficientMemoryBytes: l.exhaustedWholeWorkerBytes(batch, worker, class),
+		})
 	}
 
 	switch {
-	case policy.FailsJob:
-		batch.lastErr = attemptErr
-	case isDiskFull:
-		// A full disk says nothing about the batch, so keep the batch's earlier error.
-		batch.diskFullErr = l.prefixWorkerName(attemptErr)
-		// But if this was its only attempt, an error inherited from a split batch would make its records look bad.
-		if batch.isAtMostOnce() {
-			batch.lastErr = batch.diskFullErr
-		}
-		if note.StoreFull.Caused(attemptErr.failure) {
-			l.markStoreFull()
-		}
-	case model.IsBisectOrDeadLetterLease(batch.kind):
-		// Prefer the processing error that started the search for the bad record, unless the job is about to fail
-		// because the search cannot read its input.
-		failsJob := batch.attemptsUsed+1 >= l.attemptLimitFor(batch).maxAttempts && !batch.mayBeBeyondRowLimit()
-		failsJobByOutage := failsJob && attemptErr.class == model.ClassUnavailable
-		if model.ShouldReplaceRecordedFailure(batch.lastErr.class, policy.CountsAgainstRetryLimit) || failsJobByOutage {
-			batch.lastErr = attemptErr
-		}
-	case batch.isIndivisible && attemptErr.class != model.ClassUnavailable:
-		// Keep the details of the earlier error, because they name the bad record.
-		attemptErr.failure = batch.lastErr.failure
-		attemptErr.attemptNumber = batch.lastErr.attemptNumber
-		batch.lastErr = attemptErr
+	case isWaitFutile:
+		l.failJobWithNote(batch, note.NoBatchSucceeded.New("detail", ", and all failed with the same error"))
+	case isOutage:
+		l.makeBatchReady(batch)
 	default:
-		batch.lastErr = attemptErr
-	}
-
-	if !isDiskFull {
-		batch.firstFailedAt = cmp.Or(batch.firstFailedAt, l.now)
-	}
-	if !isDiskFull && !isWorkerSpecific {
-		batch.diskFullErr = attemptError{}
+		l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFailure(class))
 	}
 }
 
-// logFailedAttempt counts a failure and records it in the log. A failed merge is not logged, because its inputs still
-// exist and nothing is lost.
-func (l *Ledger) logFailedAttempt(batch *batch, fact *facts.RangeFailed) {
-	if fact.UsesAttempt {
-		batch.attemptsUsed++
+// isSearchEndedByOutage reports whether a failure that is not logged yet will fail the job, because the search for a
+// bad record could not read its input in its last attempt.
+func (l *Ledger) isSearchEndedByOutage(batch *batch, class model.OutcomeClass) bool {
+	if class != model.ClassUnavailable || !model.IsBisectOrDeadLetterLease(batch.kind) {
+		return false
 	}
-	if batch.stage.role != roleMerge && (fact.UsesAttempt || fact.Detail != nil) {
-		fact.Range = batch.inputRange().Proto()
-		l.logFact(fact)
-	}
+	return batch.attemptsUsed()+1 >= l.attemptLimitFor(batch).maxAttempts && !batch.mayBeBeyondRowLimit()
 }
 
 // backOffBatch delays a batch's next attempt, with exponential backoff. If the batch was split from a batch that had no
 // attempts left, it gets the shortest delay.
 func (l *Ledger) backOffBatch(batch *batch) {
 	const maxStreamDoublings = 5 // keeps the delay short, because the whole stream waits
-	doublings := int(max(batch.attemptsUsed, 1) - 1)
+	doublings := int(max(batch.attemptsUsed(), 1) - 1)
 	switch {
-	case batch.attemptsInheritedFromParent >= batch.stage.attemptsPerBatch():
+	case batch.failure().InheritedAttempts >= batch.stage.attemptsPerBatch():
 		doublings = 0
 	case batch.stage.isUnbounded():
 		doublings = min(doublings, maxStreamDoublings)
@@ -223,6 +178,11 @@ func (b *batch) rootBatchNumber() uint32 {
 		return b.splitFromBatchNumber
 	}
 	return b.number
+}
+
+// attemptErrorMessage returns what has happened to an attempt, for people to read.
+func attemptErrorMessage(e state.AttemptError) string {
+	return cmp.Or(e.Reason, truncatedFailureMessage(e.Detail))
 }
 
 // truncatedFailureMessage returns the beginning of a worker's error message, for quoting in the ledger's own messages.

@@ -27,40 +27,38 @@ func (b *batch) mayPostponeRetry() bool {
 	}
 	waitingBatches := len(stage.batches.List) - stage.leaseCount
 	maxWaiting := maxPostponedRetriesBase + maxPostponedRetriesPerLease*stage.leaseCount
-	wasPostponedBefore := b.nextCallRetryNumber > 0
+	wasPostponedBefore := b.nextCallRetryNumber() > 0
 	hasCapacity := wasPostponedBefore || waitingBatches < maxWaiting
 	isOneItem := b.to-b.from == 1 || stage.plan.ByItem
 	return hasCapacity && (stage.isSizedByCallTime() || isOneItem)
 }
 
+// nextCallRetryNumber returns the retry number that the batch's next lease starts at; see Lease.first_retry_number.
+func (b *batch) nextCallRetryNumber() uint32 {
+	if b.failure().RetriesExhausted() {
+		return 0
+	}
+	return b.failure().PostponedRetry.GetNumber()
+}
+
 // canMakePostponedRetry reports whether the batch's record may still make a postponed retry, which may be nil.
 func (b *batch) canMakePostponedRetry(retry *workpb.PostponedRetry) bool {
-	return !b.callRetriesExhausted && b.nextCallRetryNumber < retry.GetNumber() &&
+	return !b.failure().RetriesExhausted() && b.nextCallRetryNumber() < retry.GetNumber() &&
 		retry.GetNumber() <= b.stage.userCallTraits().GetRetries()
 }
 
 // postponeRetry logs a failed call, and makes its record wait for its retry.
 func (l *Ledger) postponeRetry(batch *batch, attemptErr attemptError, retry *workpb.PostponedRetry) {
-	// Record the error without a worker, because no worker is blamed while the record has retries left.
-	batch.lastErr = attemptError{
-		class: attemptErr.class, failure: attemptErr.failure, reason: attemptErr.reason,
-		attemptNumber: attemptErr.attemptNumber,
-	}
-
-	l.logFact(&facts.RangeFailed{
-		Range:          batch.inputRange().Proto(),
-		Fence:          attemptErr.fence.Proto(),
-		Class:          attemptErr.class,
-		CallRetries:    attemptErr.callRetries,
-		PostponedRetry: retry,
-	})
+	// Log only the error's message. Such failures can be frequent, and the record's last call brings the details.
+	attemptErr.Reason = attemptErrorMessage(attemptErr.AttemptError)
+	attemptErr.Detail = nil
+	l.logFailedAttempt(batch, attemptErr, &facts.RangeFailed{PostponedRetry: retry})
 	batch.durableFactsBeforeRetry = l.state.FactCount
 	l.delayUntilRetry(batch, retry)
 }
 
 // delayUntilRetry delays a record's batch until its retry is due.
 func (l *Ledger) delayUntilRetry(batch *batch, retry *workpb.PostponedRetry) {
-	batch.nextCallRetryNumber = retry.Number
 	batch.leasesGranted = max(batch.leasesGranted, retry.Number)
 	l.delayBatch(batch, max(retry.Backoff.AsDuration(), 1))
 }

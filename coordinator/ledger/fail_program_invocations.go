@@ -8,7 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/model"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -31,70 +31,75 @@ import (
 const failFastInvocationCount = 20
 
 // isInvocationFailure reports whether an error means that an invocation of the batch's program has failed.
-func (b *batch) isInvocationFailure(e attemptError) bool {
+func (b *batch) isInvocationFailure(e state.AttemptError) bool {
 	// Only these classes of failure come from the program. The other classes blame the worker.
-	ofProgram := verdict.PolicyByClass[e.class].MayBisect || e.class == model.ClassFatal
-	return b.stage.plan.GetInvocations() != nil && e.failure.GetFailedInvocation() && ofProgram
+	ofProgram := verdict.PolicyByClass[e.Class].MayBisect || e.Class == model.ClassFatal
+	return b.stage.plan.GetInvocations() != nil && e.Detail.GetFailedInvocation() && ofProgram
 }
 
 // shouldRetryInvocation reports whether a batch gets another attempt after its program's invocation has failed. It
 // doesn't after ClassFatal, which means that the worker has already made the retries.
 func (b *batch) shouldRetryInvocation(class model.OutcomeClass) bool {
-	return class != model.ClassFatal && b.attemptsUsed+1 < b.stage.configuredMaxAttempts()
+	return class != model.ClassFatal && b.attemptsUsed()+1 < b.stage.configuredMaxAttempts()
 }
 
 // handleFinalInvocationFailure handles a batch whose invocation has failed and has no retry left. If the batch is a
 // file, it is dead-lettered as an item. Any other batch, such as a reducer's batch, fails its job.
-func (l *Ledger) handleFinalInvocationFailure(batch *batch, worker *workers.Worker, attemptErr attemptError) {
+func (l *Ledger) handleFinalInvocationFailure(lease *lease, attemptErr attemptError) {
+	batch, worker := lease.batch, lease.worker
 	if batch.stage.plan.Invocations.OfItems {
 		l.handleFinalCallFailure(batch, worker, attemptErr)
 		return
 	}
 
-	l.counters.countFailedAttempt(attemptErr.class)
-	l.recordFailureBlame(batch, worker, attemptErr.asRetryable())
-	batch.lastErr = attemptErr
+	l.counters.countFailedAttempt(attemptErr.Class)
+	l.recordFailureBlame(batch, worker, attemptErr.asRetryable().AttemptError)
 
 	// If the worker was forbidden to skip the invocation, the batch must run again, even if the other host has left
 	// since.
-	if batch.retriesOnOtherHost || l.canRetryOnOtherHost(batch, worker) {
-		l.retryOnOtherHost(batch, worker, attemptErr)
+	if (lease.retriesOnOtherHost && batch.mayGetExtraAttempt()) || l.canRetryOnOtherHost(batch, worker) {
+		l.retryOnOtherHost(batch, worker, attemptErr, false /* isItem */)
 		return
 	}
 
 	// The job may outlive this failure, for example if a LIMIT may not need the batch. So record the attempt, or the
 	// batch could run again when it is needed after all, or after a failover.
 	if batch.isAtMostOnce() {
-		batch.rerunForbidden = true
-		l.logFailedAttempt(batch, &facts.RangeFailed{
-			Fence: attemptErr.fence.Proto(), Class: attemptErr.class, Detail: attemptErr.failure,
-			UsesAttempt: true, CallRetries: attemptErr.callRetries,
-		})
+		l.logFailedAttempt(batch, attemptErr, &facts.RangeFailed{UsesAttempt: true, EndsOnlyAttempt: true})
 	}
-	l.failJobWithReason(batch, ReasonFailedPermanently)
+	l.failJobWithError(batch, attemptErr.AttemptError, ReasonFailedPermanently)
 }
 
 // asRetryable returns a failed call's error as ClassRetryable, because its own class says only how the worker has
 // reported it.
 func (e attemptError) asRetryable() attemptError {
-	e.class = model.ClassRetryable
+	e.Class = model.ClassRetryable
 	return e
 }
 
+// annotateFailedInvocation returns the details of an item's final error. If the item is an invocation, they name the
+// host that may have caused the failure.
+func (l *Ledger) annotateFailedInvocation(batch *batch, e state.AttemptError) *pb.Failure {
+	if !batch.isInvocationFailure(e) {
+		return e.Detail
+	}
+	return l.annotateWithTriedHosts(batch, e, e.Detail)
+}
+
 // recordFailedInvocation remembers the stage's first failed invocation.
-func (l *Ledger) recordFailedInvocation(batch *batch) {
-	stage := batch.stage
-	batch.lastErr.failure = l.annotateWithTriedHosts(batch, batch.lastErr.failure)
-	if stage.firstFailedInvocation == nil || int64(batch.from) < stage.firstFailedInvocation.Range.From {
-		stage.firstFailedInvocation = &facts.JobFailure{Class: batch.lastErr.class, Detail: batch.lastErr.failure}
-		batch.fillFailureDetails(stage.firstFailedInvocation)
+func (b *batch) recordFailedInvocation() {
+	stage := b.stage
+	lastErr := b.failure().LastError
+	if stage.firstFailedInvocation == nil || int64(b.from) < stage.firstFailedInvocation.Range.From {
+		stage.firstFailedInvocation = &facts.JobFailure{Class: lastErr.Class, Detail: lastErr.Detail}
+		b.fillFailureDetails(stage.firstFailedInvocation, lastErr.Attempt)
 	}
 }
 
 // isExemptFromMaxBad reports whether a failed batch can be dead-lettered whatever the job's limit on bad records. It is
 // an item that has failed before, or a failed invocation in a job without a limit.
 func (b *batch) isExemptFromMaxBad() bool {
-	isFailedInvocation := b.callRetriesExhausted && b.isInvocationFailure(b.lastErr)
+	isFailedInvocation := b.failure().RetriesExhausted() && b.isInvocationFailure(b.failure().LastError)
 	return b.failedInPreviousRun() || (isFailedInvocation && b.stage.job.ContinuesAfterFailedInvocations())
 }
 
@@ -107,7 +112,7 @@ func (b *batch) failedInPreviousRun() bool {
 func (b *batch) isChangedInputForNextRun() bool {
 	job := b.stage.job
 	mayLeave := job.LastRetriedAt != 0 && protocol.DefersChangedItems(job.Plan.GetBookmark())
-	return mayLeave && b.stage.index == 1 && note.InputChanged.Caused(b.lastErr.failure)
+	return mayLeave && b.stage.index == 1 && note.InputChanged.Caused(b.failure().LastError.Detail)
 }
 
 // maySkipFailedInvocations reports whether the worker may skip a failed invocation and continue with the batch.

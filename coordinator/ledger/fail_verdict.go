@@ -7,6 +7,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/note"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // Package verdict decides what happens to a failed batch, without access to the ledger's state. This file connects the
@@ -16,23 +17,24 @@ import (
 func (l *Ledger) summarizeFailedBatch(batch *batch) verdict.FailedBatch {
 	stage := batch.stage
 	job := stage.job
+	failure := batch.failure()
 	failed := verdict.FailedBatch{
-		LastErrorClass:      batch.lastErr.class,
-		IsInvocationFailure: batch.isInvocationFailure(batch.lastErr),
-		IsSharedDiskFull:    isSharedDiskFull(batch.diskFullErr.failure),
+		LastErrorClass:      failure.LastError.Class,
+		IsInvocationFailure: batch.isInvocationFailure(failure.LastError),
+		IsSharedDiskFull:    isSharedDiskFull(batch.diskFullErr.Detail),
 
 		AttemptsExhausted:       l.isOutOfAttempts(batch),
 		CannotStartAgain:        batch.isRerunForbidden(),
-		CallRetriesExhausted:    batch.callRetriesExhausted,
-		WasSplitFromFailedBatch: batch.attemptsInheritedFromParent > 0,
-		RunsAloneOnWorker:       batch.needsCrashIsolation,
-		HasAllWorkerSlots:       batch.slotPolicy == slotPolicyAllSlots,
-		ReachedWorkerLossLimit:  batch.consecutiveLosses >= l.cfg.MaxConsecutiveLosses,
-		OtherBatchSucceeded:     stage.lastSuccessAt > batch.firstFailedAt,
+		CallRetriesExhausted:    failure.RetriesExhausted(),
+		WasSplitFromFailedBatch: failure.InheritedAttempts > 0,
+		RunsAloneOnWorker:       failure.NeedsCrashIsolation,
+		HasAllWorkerSlots:       failure.NeedsAllSlots,
+		ReachedWorkerLossLimit:  failure.ConsecutiveLosses >= l.cfg.MaxConsecutiveLosses,
+		OtherBatchSucceeded:     stage.durable.HasSucceededSince(failure),
 
 		IsProcessingBatch:     batch.kind == model.KindProcess,
 		CanBisect:             batch.canBisect(),
-		FoundNoSplitPoint:     batch.isIndivisible,
+		FoundNoSplitPoint:     failure.IsIndivisible,
 		HasSeveralPartitions:  batch.canHalvePartitionRange(),
 		FailedInPreviousRun:   batch.failedInPreviousRun(),
 		InputChanged:          batch.isChangedInputForNextRun(),
@@ -47,12 +49,12 @@ func (l *Ledger) summarizeFailedBatch(batch *batch) verdict.FailedBatch {
 	}
 
 	failed.HasWorkerWithMoreMemory = l.awaitsLargerWorker(batch)
-	failed.AllCallsFail = batch.callRetriesExhausted && stage.seemsToFailEveryCall(batch)
+	failed.AllCallsFail = failure.RetriesExhausted() && stage.seemsToFailEveryCall(batch)
 	failed.FitsBadRecordLimit = batch.isExemptFromMaxBad() ||
 		uint64(job.badRecordCount()) < min(stage.maxBadRecords(nil), stage.badRecordSearchLimit())
 
 	if batch.processesRecords() {
-		isOneRecord := batch.isIndivisible || batch.to-batch.from == 1
+		isOneRecord := failure.IsIndivisible || batch.to-batch.from == 1
 		failed.CanDeadLetter = !model.HasIndivisibleBatches(stage.plan)
 		failed.BoundariesHiddenFromUser = stage.canCutAtAnyRecord()
 		failed.CallsUserCodePerRecord = failed.CanDeadLetter && stage.userCallTraits() != nil && !stage.isUnbounded()
@@ -66,14 +68,14 @@ func (l *Ledger) applyFailureVerdict(batch *batch, v verdict.Verdict) {
 		batch.recordFatalBadRecord()
 	}
 	if v.IsFinalInvocationFailure {
-		l.recordFailedInvocation(batch)
+		batch.recordFailedInvocation()
 	}
 
 	switch v.Action {
 	case verdict.Retry:
 		l.makeBatchReady(batch)
 	case verdict.RetryWithAllSlots:
-		batch.slotPolicy = slotPolicyAllSlots
+		l.amendFailure(batch, &facts.FailureAmended{NeedsAllSlots: true})
 		l.makeBatchReady(batch)
 	case verdict.RetryAfterBackoff:
 		l.backOffBatch(batch)
@@ -84,7 +86,7 @@ func (l *Ledger) applyFailureVerdict(batch *batch, v verdict.Verdict) {
 	case verdict.Bisect:
 		l.retryBatchAsKind(batch, model.KindBisect)
 	case verdict.SplitInHalf:
-		l.splitBatch(batch, []int64{int64(batch.from+batch.to) / 2})
+		l.splitBatch(batch, []int64{int64(batch.from+batch.to) / 2}, nil)
 	case verdict.DeadLetter:
 		l.retryBatchAsKind(batch, model.KindDeadLetter)
 	case verdict.LeaveToNextRun:
@@ -97,7 +99,6 @@ func (l *Ledger) applyFailureVerdict(batch *batch, v verdict.Verdict) {
 	case verdict.FailItem:
 		l.failRepeatedlyLostItem(batch)
 	case verdict.FailJobAfterOtherBatches:
-		batch.rerunForbidden = true
 		l.failJobOnceOtherBatchesEnd(batch)
 	case verdict.FailJob:
 		l.failJobForCause(batch, v.Cause)
@@ -110,6 +111,7 @@ func (l *Ledger) applyFailureVerdict(batch *batch, v verdict.Verdict) {
 
 // failJobForCause fails a batch's job with the message that belongs to the cause.
 func (l *Ledger) failJobForCause(batch *batch, cause verdict.JobFailureCause) {
+	lastErr := batch.failure().LastError
 	switch cause {
 	case verdict.CausePermanentError:
 		l.failJobWithReason(batch, ReasonFailedPermanently)
@@ -118,15 +120,15 @@ func (l *Ledger) failJobForCause(batch *batch, cause verdict.JobFailureCause) {
 	case verdict.CauseRetryBudgetExhausted:
 		l.failJobWithNote(batch, note.BatchFailed.New("reason", attemptsExhaustedMessage(batch)+retryBudgetExhaustedSuffix))
 	case verdict.CauseOnlyAttemptInterrupted:
-		l.failJobWithReason(batch, strings.TrimSuffix(reasonRerunForbidden+": "+batch.lastErr.reason, ": "))
+		l.failJobWithReason(batch, strings.TrimSuffix(reasonRerunForbidden+": "+attemptErrorMessage(lastErr), ": "))
 	case verdict.CauseTooManyWorkersLost:
-		l.failJobForKillingWorkers(batch, note.BatchFailed.New("reason", formatLostBatchReason(batch)))
+		l.failJobForKillingWorkers(batch, lastErr, note.BatchFailed.New("reason", formatLostBatchReason(batch)))
 	case verdict.CauseDiskFull:
-		l.failJobForFullDisk(batch, reasonRerunForbidden)
+		l.failJobWithError(batch, batch.diskFullErr, reasonRerunForbidden)
 	case verdict.CauseTooManyBadRecords:
 		job := batch.stage.job
 		explanation := tooManyBadRecordsNote(job.badRecordCount()+1, job.BadRecordLimit())
-		if !job.allowsBadRecords() && note.IndicatesOutOfMemory(batch.lastErr.failure.GetMessage()) {
+		if !job.allowsBadRecords() && note.IndicatesOutOfMemory(lastErr.Detail.GetMessage()) {
 			explanation.Text = "a record failed"
 		}
 		l.failJobWithNote(batch, explanation)

@@ -134,29 +134,21 @@ func (l *Ledger) openStage(job *job, index int) {
 	l.restoreFailedBatches(stage)
 }
 
-// restoreFailedBatches makes a batch of each range that has failed before, with the same bounds and the logged
-// attempts.
+// restoreFailedBatches makes a batch of each range that has failed before. Because the batch has the same bounds, it
+// continues with the range's record.
 func (l *Ledger) restoreFailedBatches(stage *stage) {
 	for _, span := range stage.durable.FailedRanges.List {
 		batch := l.addBatch(stage, span.From, span.To)
-		batch.attemptsUsed = span.Value.AttemptsUsed
-		batch.firstFailedAt = l.now
-		batch.lastErr = attemptError{class: span.Value.Class, failure: span.Value.Detail}
-		batch.needsCrashIsolation = span.Value.NeedsCrashIsolation
-
-		batch.rerunForbidden = batch.isAtMostOnce() && span.Value.UsedOnlyAttempt
 		if span.Value.ExtraAttemptState > 0 {
-			batch.recordFailedCall()
-			batch.usedExtraAttempt = true
-			batch.rerunForbidden = span.Value.ExtraAttemptState == state.NoAttemptLeft
+			batch.recordRetriedCalls()
 		}
 		if host := span.Value.HostToAvoid; host != "" {
 			l.jobsWithFailedAttempts[stage.job.ID] = true
 			batch.failuresBlamedOnHosts = stage.hostBlame.RecordFailure(l.now, blame.WorkerLocation{Host: host}, nil)
 		}
 
-		if retry := span.Value.PostponedRetry; batch.canMakePostponedRetry(retry) {
-			l.delayUntilRetry(batch, retry)
+		if batch.nextCallRetryNumber() > 0 {
+			l.delayUntilRetry(batch, span.Value.PostponedRetry)
 		} else {
 			l.backOffBatch(batch)
 		}

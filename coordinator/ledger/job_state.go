@@ -144,7 +144,6 @@ type stage struct {
 	// lastEligibleWorker is the worker that hasEligibleWorker has found last, or nil.
 	lastEligibleWorker          *workers.Worker
 	mayHaveOutageSuspectBatches bool       // some batch may be in the phase batchOutageSuspect
-	lastSuccessAt               model.Time // the time of the last success
 	streamStatusText            string     // a stream's status, as last reported by any of its leases
 	planningNotes               []*pb.Note // what a stream's planner is waiting for
 
@@ -187,6 +186,7 @@ type lease struct {
 	timeLimitForNewCalls time.Duration // how long the batch may start new calls; see Lease.time_limit_for_new_calls
 	hasSlot              bool          // the lease has a slot, judging by the grant order
 	startedAt            model.Time    // when the lease got its slot
+	retriesOnOtherHost   bool          // as in Lease.retries_on_other_host
 	isStartConfirmed     bool          // the worker has reported that the lease has started
 	// hasWorkerToItself is true if the batch is isolated, and the worker has had no other lease since this lease
 	// started.

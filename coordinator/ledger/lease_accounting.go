@@ -57,7 +57,7 @@ func (l *Ledger) registerLease(batch *batch, worker *workers.Worker, fence model
 
 	expectedDuration := max(batch.estimatedDuration(worker), l.cfg.BatchSizing.MinDuration)
 	lease.estimatedCostNanos = int64(expectedDuration) * int64(slots)
-	lease.hasWorkerToItself = batch.needsCrashIsolation && worker.LeaseCount == 0
+	lease.hasWorkerToItself = batch.needsCrashIsolation() && worker.LeaseCount == 0
 
 	batch.setPhase(batchLeased)
 	batch.lease = lease

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
@@ -135,7 +136,7 @@ func (l *Ledger) resolveEndedAttempt(lease *lease, cause leaseEndCause, reason s
 		lease.recordLostCalls()
 		l.isolateCrashedBatch(lease, slotTime)
 	case failureClass != model.ClassUnspecified:
-		l.handleFailedAttempt(lease, attemptError{class: failureClass, reason: reason}, slotTime)
+		l.handleFailedAttempt(lease, attemptError{AttemptError: state.AttemptError{Class: failureClass, Reason: reason}}, slotTime)
 	default:
 		lease.recordLostCalls()
 		l.makeBatchReady(batch)

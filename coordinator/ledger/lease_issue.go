@@ -43,7 +43,7 @@ func (l *Ledger) slotsToGrant(batch *batch, worker *workers.Worker) int {
 // that must not run twice, except in a local run, where no other user can preempt it.
 func (l *Ledger) getsAllFreeSlots(batch *batch) bool {
 	mayRiskPreemption := !batch.isAtMostOnce() || l.cfg.InProcessWorker
-	return l.canUseMultipleSlots(batch) && batch.slotPolicy == slotPolicyDefault && mayRiskPreemption
+	return l.canUseMultipleSlots(batch) && !batch.wasPreempted && !batch.failure().NeedsAllSlots && mayRiskPreemption
 }
 
 // canUseMultipleSlots reports whether a batch would benefit from more than one slot. This applies to a large batch that
@@ -94,7 +94,7 @@ func (l *Ledger) issueLease(batch *batch, worker *workers.Worker, slots int) {
 	// A worker must not skip a failed invocation that another host will retry. It never skips that of a single item.
 	invocations := stage.plan.GetInvocations()
 	workerMightSkip := invocations != nil && !invocations.OfItems
-	batch.retriesOnOtherHost = workerMightSkip && l.canRetryOnOtherHost(batch, worker)
+	lease.retriesOnOtherHost = workerMightSkip && l.canRetryOnOtherHost(batch, worker)
 	if !model.IsBisectOrDeadLetterLease(batch.kind) {
 		stage.hostBlame.RecordLease(l.now, worker.Host)
 	}

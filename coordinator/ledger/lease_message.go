@@ -32,9 +32,9 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 		MayReturnRecords:         lease.mayReturnRecords(),
 		MayPostponeRetry:         batch.mayPostponeRetry(),
 		ExemptsFailedInvocations: batch.maySkipFailedInvocations(),
-		RetriesOnOtherHost:       batch.retriesOnOtherHost,
-		FirstRetryNumber:         batch.nextCallRetryNumber,
-		IsLastCall:               batch.callRetriesExhausted,
+		RetriesOnOtherHost:       lease.retriesOnOtherHost,
+		FirstRetryNumber:         batch.nextCallRetryNumber(),
+		IsLastCall:               batch.failure().RetriesExhausted(),
 		HasSuccessfulCall:        stage.hasSuccessfulCall(),
 		DeadLetterBudget:         batch.deadLetterBudget(),
 		DeadLettersFull:          l.AreDeadLettersFull(stage.job.Job),
@@ -42,9 +42,9 @@ func (l *Ledger) buildLeaseMessage(lease *lease) *workpb.Lease {
 
 	// A search for a bad record needs the failure that led to it.
 	if model.IsBisectOrDeadLetterLease(batch.kind) {
-		msg.Failure = batch.lastErr.failure
-		msg.FailureCount = batch.attemptsBeforeBisect
-		msg.FailedAttempt = batch.lastErr.attemptNumber
+		msg.Failure = batch.failure().LastError.Detail
+		msg.FailureCount = batch.processingAttemptsUsed()
+		msg.FailedAttempt = batch.failure().LastError.Attempt
 		if msg.Failure == nil {
 			msg.Failure = &pb.Failure{Message: attemptsExhaustedMessage(batch), ExitStatus: -1}
 		}

@@ -3,6 +3,7 @@ package ledger
 import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -210,11 +211,9 @@ func (l *Ledger) handleFailedOutcome(lease *lease, outcome *workpb.Outcome) {
 	default:
 		l.endLease(lease, endReported, "")
 		attemptErr := attemptError{
-			class:       outcome.Class,
-			failure:     outcome.Failure,
-			reason:      truncatedFailureMessage(outcome.Failure),
-			fence:       lease.fence,
-			callRetries: outcome.CallRetries,
+			AttemptError: state.AttemptError{Class: outcome.Class, Detail: outcome.Failure},
+			fence:        lease.fence,
+			callRetries:  outcome.CallRetries,
 		}
 		l.handleFailedAttempt(lease, attemptErr, lease.slotTime(elapsed))
 	}

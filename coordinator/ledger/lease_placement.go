@@ -143,7 +143,7 @@ func (l *Ledger) checkWorkerLoad(batch *batch, worker *workers.Worker) placement
 	if l.isClaimedForOtherBatch(worker, batch) {
 		return placement.Reason{Kind: placement.WorkerReserved}
 	}
-	if batch.needsCrashIsolation && worker.LeaseCount > 0 {
+	if batch.needsCrashIsolation() && worker.LeaseCount > 0 {
 		return placement.Reason{Kind: placement.NeedsIdleWorker}
 	}
 	if batch.needsWholeWorker() && l.hasNonDriverLeases(worker) {

@@ -85,7 +85,7 @@ func (l *Ledger) preemptLease(lease *lease, winner *fairShare) {
 		lease.batch.stage.job.unloggedSlotTime.Discarded += lease.slotTime(l.now.Sub(lease.startedAt))
 	}
 	// Keep the batch from taking the same slots back at once.
-	lease.batch.slotPolicy = max(lease.batch.slotPolicy, slotPolicyOneSlot)
+	lease.batch.wasPreempted = true
 	reason := "another user has waited for its slot"
 	if winner.outranks(lease) {
 		reason = "a job with a much higher priority has waited for its slot"

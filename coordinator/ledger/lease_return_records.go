@@ -2,18 +2,20 @@ package ledger
 
 import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // If a call to the user's code is slow, the later records of its batch would wait although other slots may be free.
-// The worker can therefore return those records: it promises not to process them, and its lease shrinks. The log needs
-// no fact for this, because every later message about the lease repeats which records were returned.
+// The worker can therefore return those records: it promises not to process them, and its lease shrinks. Unless the
+// batch has a failure record, the log needs no fact for this, because every later message about the lease repeats which
+// records were returned.
 
-// mayReturnRecords reports whether a lease may shrink. A range with a logged failure must keep its bounds, because the
-// next leader recreates the range's batch from the log.
+// mayReturnRecords reports whether a lease may shrink. A range that has failed must keep its bounds, because the
+// returned records would start again with all their attempts. A loss doesn't matter, because it costs no attempt.
 func (ls *lease) mayReturnRecords() bool {
 	batch := ls.batch
-	return ls.timeLimitForNewCalls > 0 && batch.to-batch.from > 1 && !batch.stage.durable.FailedRanges.Overlaps(batch.from, batch.to)
+	return ls.timeLimitForNewCalls > 0 && batch.to-batch.from > 1 && (!batch.hasFailed() || batch.failure().HasOnlyLosses())
 }
 
 // canTruncateAt reports whether a batch can be shortened to end at the given position.
@@ -47,6 +49,10 @@ func (l *Ledger) reclaimReturnedRecords(lease *lease, returnedFrom int64) {
 // shrinkBatch shortens a batch to end at the given position, and frees the rest. Slow records are often adjacent, so
 // the next batches start small again.
 func (l *Ledger) shrinkBatch(batch *batch, at model.Position) {
+	if batch.hasFailed() {
+		l.amendFailure(batch, &facts.FailureAmended{ShortenedTo: int64(at)})
+	}
+
 	stage := batch.stage
 	stage.batches.RemoveOverlapping(batch.from, batch.to)
 	stage.batches.Insert(batch.from, at, batch)

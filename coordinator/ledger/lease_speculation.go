@@ -203,7 +203,7 @@ func (b *batch) maySpeculate() bool {
 	case stage.role == roleSendToSink:
 		return false
 	// A batch that has failed or crashed before is probably slow because of its data, so another worker wouldn't help.
-	case b.firstFailedAt > 0 || b.needsCrashIsolation:
+	case b.hasFailed():
 		return false
 	}
 	return !b.stage.speculatedRanges.Overlaps(b.from, b.to)

@@ -54,7 +54,7 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 			Detail:      outcome.Failure,
 		}
 		if lease != nil {
-			lease.batch.fillFailureDetails(failure)
+			lease.batch.fillFailureDetails(failure, lease.batch.failure().LastError.Attempt)
 		}
 		l.endJob(job, state.PhaseFailed, failure)
 		return
@@ -108,7 +108,6 @@ func (l *Ledger) recordSuccessfulAttempt(stage *stage, lease *lease, worker *wor
 
 	l.fleet.RecordSuccess(worker)
 	l.updateHostBlameOnSuccess(stage, lease, worker, outcome)
-	stage.lastSuccessAt = l.now
 	stage.breaker = circuitBreaker{}
 	stage.pause = stagePause{}
 }

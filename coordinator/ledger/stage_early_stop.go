@@ -3,6 +3,7 @@ package ledger
 import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -57,16 +58,12 @@ func (l *Ledger) handleEarlyStop(lease *lease, worker *workers.Worker, outcome *
 		l.fleet.RecordFailure(worker)
 		stage.job.history.RecordFailedCall(failed.inputRange(), worker.ID, stop)
 		attemptErr := attemptError{
-			class:         model.ClassRetryable,
-			failure:       stop.Failure,
-			reason:        truncatedFailureMessage(stop.Failure),
-			fence:         model.FenceFromProto(outcome.Fence),
-			worker:        worker.ID,
-			attemptNumber: failed.leasesGranted,
-			callRetries:   callRetries,
+			AttemptError: state.AttemptError{Class: model.ClassRetryable, Detail: stop.Failure, Worker: worker.ID, Attempt: failed.leasesGranted},
+			fence:        model.FenceFromProto(outcome.Fence),
+			callRetries:  callRetries,
 		}
 		if failed.canMakePostponedRetry(stop.PostponedRetry) {
-			l.recordFailureBlame(failed, worker, attemptErr)
+			l.recordFailureBlame(failed, worker, attemptErr.AttemptError)
 			l.postponeRetry(failed, attemptErr, stop.PostponedRetry)
 		} else {
 			l.handleFinalCallFailure(failed, worker, attemptErr)
@@ -114,41 +111,24 @@ func (s *stage) isRangeFree(from, to model.Position) bool {
 // probably bad, but the host may be the cause, so the item may get an extra attempt. The breaker ignores these
 // failures.
 func (l *Ledger) handleFinalCallFailure(batch *batch, worker *workers.Worker, attemptErr attemptError) {
-	batch.recordFailedCall()
-	l.recordFailureBlame(batch, worker, attemptErr.asRetryable())
-	l.updateAttemptHistory(batch, attemptErr)
-	batch.lastErr = attemptErr
-	l.counters.countFailedAttempt(attemptErr.class)
+	batch.recordRetriedCalls()
+	l.recordFailureBlame(batch, worker, attemptErr.asRetryable().AttemptError)
+	l.trackFullDisk(batch, attemptErr.AttemptError)
+	l.counters.countFailedAttempt(attemptErr.Class)
 
 	if l.canRetryOnOtherHost(batch, worker) {
-		batch.attemptsUsed++ // so that the dead letter reports every attempt
-		l.retryOnOtherHost(batch, worker, attemptErr)
+		l.retryOnOtherHost(batch, worker, attemptErr, true /* isItem */)
 		return
 	}
 
-	batch.rerunForbidden = true
-	l.logFailedAttempt(batch, &facts.RangeFailed{
-		Fence:                attemptErr.fence.Proto(),
-		Class:                attemptErr.class,
-		Detail:               attemptErr.failure,
-		UsesAttempt:          true,
-		ItemRetriesExhausted: true,
-		CallRetries:          attemptErr.callRetries,
-	})
+	attemptErr.Detail = l.annotateFailedInvocation(batch, attemptErr.AttemptError)
+	l.logFailedAttempt(batch, attemptErr, &facts.RangeFailed{UsesAttempt: true, ItemRetriesExhausted: true})
 	l.applyFailureVerdict(batch, l.summarizeFailedBatch(batch).DecideAfterFinalCallFailure())
 }
 
-// recordFailedCall adds a failed attempt to the batch's history. In that attempt, all calls for the batch's record
-// have failed.
-func (b *batch) recordFailedCall() {
-	retries := b.stage.userCallTraits().GetRetries()
-	if !b.callRetriesExhausted {
-		b.attemptsUsed += retries
-	}
-	if retries > 0 {
+// recordRetriedCalls records that the user's code has seen an item that has used up its retries, if it had any.
+func (b *batch) recordRetriedCalls() {
+	if b.stage.userCallTraits().GetRetries() > 0 {
 		b.stage.positionsSeenByUserCode.Add(b.from, b.to)
 	}
-	b.isIndivisible = true
-	b.callRetriesExhausted = true
-	b.nextCallRetryNumber = 0
 }

@@ -81,7 +81,7 @@ func (l *Ledger) isBatchSlowForItsSize(batch *batch) bool {
 	if batch.phase != batchLeased || batch.lease.isQueued() {
 		return false
 	}
-	if batch.firstFailedAt != 0 || batch.needsCrashIsolation {
+	if batch.hasFailed() {
 		return false
 	}
 

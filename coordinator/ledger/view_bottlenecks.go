@@ -32,7 +32,7 @@ func (l *Ledger) jobWaitReason(stage *stage) bottleneck.WaitReason {
 	switch job := stage.job; {
 	case job.queue != nil && job.leaseCount == 0:
 		// The batch has hit a full disk, and waits for a worker with free space.
-		if len(stage.readyBatches) > 0 && stage.readyBatches[0].diskFullErr.class == model.ClassDiskFull {
+		if len(stage.readyBatches) > 0 && stage.readyBatches[0].diskFullErr.Class == model.ClassDiskFull {
 			return bottleneck.WaitForDiskSpace
 		}
 		if l.wouldHigherPriorityHelp(job) {

@@ -91,7 +91,7 @@ func (l *Ledger) countBatchesByWait(stage *stage) batchWaitCounts {
 			counts.inBackoff++
 			if batch.retryAt < counts.nextRetryAt {
 				counts.nextRetryAt = batch.retryAt
-				counts.nextRetryError = batch.lastErr.reason
+				counts.nextRetryError = attemptErrorMessage(batch.failure().LastError)
 			}
 		}
 	}

@@ -80,10 +80,10 @@ func (l *Ledger) FailedBatchLease(id model.JobID) *workpb.Lease {
 
 	for _, stage := range job.openStages {
 		for _, span := range stage.batches.List {
-			if batch := span.Value; batch.lastErr.attemptNumber > 0 {
+			if batch := span.Value; batch.failure().LastError.Attempt > 0 {
 				msg := l.buildLeaseMessage(&lease{batch: batch, slots: 1})
 				msg.Kind = batch.originalKind()
-				msg.Attempt = batch.lastErr.attemptNumber
+				msg.Attempt = batch.failure().LastError.Attempt
 				return msg
 			}
 		}

@@ -116,8 +116,8 @@ func (j *job) streamLag(at model.Time) model.Duration {
 	if j.queue != nil && j.leaseCount == 0 {
 		lag += at.Sub(j.awaitingLeaseSince)
 	}
-	if batches := stage.batches.List; len(batches) > 0 && batches[0].Value.firstFailedAt > 0 {
-		lag = max(lag, at.Sub(batches[0].Value.firstFailedAt))
+	if batches := stage.batches.List; len(batches) > 0 && batches[0].Value.failure().FirstFailedAt > 0 {
+		lag = max(lag, at.Sub(batches[0].Value.failure().FirstFailedAt))
 	}
 	return lag
 }

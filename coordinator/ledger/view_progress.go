@@ -72,8 +72,8 @@ func (l *Ledger) addSlowAndRetriedBatchesToView(view *placement.JobView, job *jo
 		}
 		for _, span := range stage.batches.List {
 			batch := span.Value
-			if view.Stats.RetriedBatchError == "" && batch.attemptsUsed > 0 && !batch.isAtMostOnce() {
-				view.Stats.RetriedBatchError = batch.lastErr.reason
+			if view.Stats.RetriedBatchError == "" && batch.attemptsUsed() > 0 && !batch.isAtMostOnce() {
+				view.Stats.RetriedBatchError = attemptErrorMessage(batch.failure().LastError)
 			}
 			if batch.phase == batchLeased && batch.kind == model.KindProcess && batch.lease.isSlow(at) {
 				slow = append(slow, batch.lease)

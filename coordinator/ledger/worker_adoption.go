@@ -31,7 +31,7 @@ func (l *Ledger) tryAdoptLease(worker *workers.Worker, held *workpb.HeldLease) b
 	if worker.IsFlapping() {
 		return false // adopting an expired lease would renew it
 	}
-	batch := l.prepareBatchForAdoption(worker, held)
+	batch := l.prepareBatchForAdoption(held)
 	if batch == nil {
 		return false
 	}
@@ -50,9 +50,8 @@ func (l *Ledger) tryAdoptLease(worker *workers.Worker, held *workpb.HeldLease) b
 	lease.lastProgressAt = l.now
 	lease.wasAdoptedAfterEnding = fence.Term == l.leaderTerm
 	lease.awaitsProgressSinceAdoption = held.HasStarted
+	lease.retriesOnOtherHost = held.RetriesOnOtherHost
 
-	// A failover loses Lease.RetriesOnOtherHost, so assume that it was set.
-	batch.retriesOnOtherHost = worker.Host != "" && batch.mayGetExtraAttempt()
 	// The worker has given back part of the range. Log the start again, because the log may still have the
 	// original range.
 	if held.ReturnedFrom > 0 && batch.isAtMostOnce() {
@@ -61,9 +60,9 @@ func (l *Ledger) tryAdoptLease(worker *workers.Worker, held *workpb.HeldLease) b
 	return true
 }
 
-// prepareBatchForAdoption finds or creates the batch for a lease that a worker reports but the ledger doesn't know, and
-// restores what the lease reveals about that batch. It returns nil if the lease must end.
-func (l *Ledger) prepareBatchForAdoption(worker *workers.Worker, held *workpb.HeldLease) *batch {
+// prepareBatchForAdoption finds or creates the batch for a lease that a worker reports but the ledger doesn't know. It
+// returns nil if the lease must end.
+func (l *Ledger) prepareBatchForAdoption(held *workpb.HeldLease) *batch {
 	fence := model.FenceFromProto(held.Fence)
 	heldRange := model.RangeFromProto(model.RangeKeptByWorker(held.Range, held.ReturnedFrom))
 	if held.Kind == model.KindExecute {
@@ -91,20 +90,7 @@ func (l *Ledger) prepareBatchForAdoption(worker *workers.Worker, held *workpb.He
 		batch = l.addBatch(stage, heldRange.From, heldRange.To)
 	}
 
-	if batch.kind != held.Kind {
-		batch.attemptsBeforeBisect = max(batch.attemptsUsed, batch.attemptsBeforeBisect)
-		batch.kind = held.Kind
-		// The search for a bad record starts with a fresh count of attempts, as in retryBatchAsKind.
-		if model.IsBisectOrDeadLetterLease(held.Kind) {
-			batch.attemptsUsed = 0
-		}
-	}
-
-	// If the lease has more slots than usual, assume that the batch needs all of a worker's memory. The log
-	// doesn't record that need.
-	if int(held.Slots) > stage.group.slotsPerLease(worker) && !l.canUseMultipleSlots(batch) && !batch.needsCrashIsolation {
-		batch.slotPolicy = slotPolicyAllSlots
-	}
+	batch.kind = held.Kind
 	return batch
 }
 

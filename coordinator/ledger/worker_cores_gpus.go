@@ -45,7 +45,7 @@ func (l *Ledger) batchFitsBesideLeases(batch *batch, worker *workers.Worker, sta
 	}
 
 	switch {
-	case batch.needsCrashIsolation:
+	case batch.needsCrashIsolation():
 		return len(remaining.leases) == 0
 	case onlyDrivers: // as in checkFreeSlotsAndGPUs, the batch takes the slots that the streams leave
 		return freeSlots >= max(batch.stage.group.slotsForDeclaredMemory(worker), 1)

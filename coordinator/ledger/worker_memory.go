@@ -44,7 +44,7 @@ func (l *Ledger) checkSlotsForDeclaredMemory(batch *batch, worker *workers.Worke
 	stage := batch.stage
 	slots := stage.group.slotsForDeclaredMemory(worker)
 	// A batch that runs in isolation evicts the streams, and takes all slots regardless of the quota.
-	if slots <= 1 || batch.needsCrashIsolation {
+	if slots <= 1 || batch.needsCrashIsolation() {
 		return placement.Reason{}
 	}
 

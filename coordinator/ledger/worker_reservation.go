@@ -223,7 +223,7 @@ func (l *Ledger) isClaimUseful(c *claim) bool {
 // inherits the slot of the last.
 func (l *Ledger) updateClaimStall(c *claim) {
 	stays := func(lease *lease) bool {
-		if c.batch.needsCrashIsolation && lease.batch.stage.isUnbounded() {
+		if c.batch.needsCrashIsolation() && lease.batch.stage.isUnbounded() {
 			return false // see evictStreamsForIsolation
 		}
 		return lease.isStreamDriver() || lease.hasSlot && l.now.Sub(lease.startedAt) >= l.cfg.PreemptAfter

@@ -41,12 +41,15 @@ func (h *History) loadItemsFromState() {
 	// Restore the earlier attempts at ranges that have failed and are not finished yet.
 	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Cut.GetSerial(); n++ {
 		for _, failed := range j.Stages[n].FailedRanges.List {
-			failure := failed.Value.Detail
+			if failed.Value.HasOnlyLosses() {
+				continue
+			}
+			failure := failed.Value.FirstDetail
 			it := item{
 				stage:             n,
 				attempts:          failed.Value.AttemptsUsed,
 				lastError:         truncateText(failure.GetMessage()),
-				failedOnBadRecord: failed.Value.Class == model.ClassBadData,
+				failedOnBadRecord: failed.Value.FirstClass == model.ClassBadData,
 			}
 			if failed.Value.ExtraAttemptState > 0 && len(failure.GetBadRecords()) > 0 {
 				it = it.withLaterAttempts(itemFromBadRecord(failure.BadRecords[0]))

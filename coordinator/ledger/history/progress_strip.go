@@ -137,7 +137,9 @@ func (h *History) drawBadRanges(s progressStripSection, stage int) {
 		mark(span.From, span.To)
 	}
 	for _, span := range durable.FailedRanges.List {
-		mark(span.From, span.To)
+		if !span.Value.HasOnlyLosses() {
+			mark(span.From, span.To)
+		}
 	}
 	if r := h.job.Failure.GetRange(); int(r.GetStage()) == stage {
 		mark(model.Position(r.From), model.Position(r.To))

@@ -56,12 +56,6 @@ func IsWorkerSpecificFailure(c OutcomeClass) bool {
 	return c == ClassInputMissing || c == ClassIneligible
 }
 
-// ShouldReplaceRecordedFailure reports whether a new failure should replace the one that is recorded for a batch. It
-// should if the new failure uses up an attempt, and the recorded one was only the worker's problem.
-func ShouldReplaceRecordedFailure(recorded OutcomeClass, usesAttempt bool) bool {
-	return usesAttempt && IsWorkerSpecificFailure(recorded)
-}
-
 // Fence is a workpb.Fence as a comparable Go value. It leaves out the coordinator's signature.
 type Fence struct {
 	LogID         LogID

@@ -109,6 +109,8 @@ func (s *State) applyJobFact(f Fact) error {
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangeStarted(f) })
 	case *facts.RangeFailed:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangeFailed(f) })
+	case *facts.FailureAmended:
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyFailureAmended(f) })
 	case *facts.RangeCrashed:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangeCrashed(f) })
 	case *facts.LeaseLost:

@@ -114,6 +114,9 @@ func (job *Job) recordDoneRangeTotals(stage *Stage, r model.Range, f *facts.Rang
 	stage.Counters = model.AddCounters(stage.Counters, f.Counters)
 	job.PauseClock.advancePauseStartTo(model.Time(f.At))
 	stage.BatchCount++
+	if f.Kind != model.KindDeadLetter {
+		stage.SuccessCount++
+	}
 	stage.TotalBatchTime += f.Elapsed.AsDuration()
 
 	reports := &job.UnreadableRecordReports

@@ -4,49 +4,17 @@ import (
 	"fmt"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
-	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A range that has failed keeps a RangeFailure in Stage.FailedRanges until it is done. Because this record is durable,
 // a new leader retries the range with the same bounds and with only its remaining attempts. The facts in this file
-// take the record out of the stage, change it, and insert it again.
-
-// RangeFailure is the history of a failed range.
-type RangeFailure struct {
-	AttemptsUsed uint32 // the number of attempts used
-	// UsedOnlyAttempt means that the range may run only once, and has done so. Class and Detail then describe that
-	// attempt. The parts of a split range don't inherit it, because each part gets an attempt of its own.
-	UsedOnlyAttempt bool
-	// LoggedAttemptFences identifies the attempts whose reports are already logged.
-	LoggedAttemptFences []model.Fence
-	Class               model.OutcomeClass
-	// Detail is the first error that came with details. A later error may replace it; see recordAttempt.
-	Detail              *pb.Failure
-	NeedsCrashIsolation bool // its worker crashed, so its next attempt runs alone
-	// ExtraAttemptState is ExtraAttemptGranted or NoAttemptLeft if the range is one item that has used up its retries,
-	// and 0 otherwise.
-	ExtraAttemptState uint32
-	// HostToAvoid is the host that the range's extra attempt should avoid. It is empty unless that attempt has been
-	// granted.
-	HostToAvoid string
-	// PostponedRetry applies to a range with a single record. It describes the latest retry of that record that a
-	// worker has left to a later lease, or is nil.
-	PostponedRetry *workpb.PostponedRetry
-}
-
-// The values of RangeFailure.ExtraAttemptState.
-const (
-	ExtraAttemptGranted = 1 // the item has been granted its extra attempt
-	NoAttemptLeft       = 2 // the item may not start again
-)
+// find or create that record, and change it as range_failure.go defines.
 
 func (job *Job) applyRangeFailed(f *facts.RangeFailed) error {
 	r := model.RangeFromProto(f.Range)
-	endsOnlyAttempt := f.UsesAttempt && job.hasAtMostOnceStart(r)
-	stage, failure, err := job.takeRangeFailure(r)
+	stage, failure, err := job.ensureRangeFailure(r)
 	if err != nil {
 		return err
 	}
@@ -59,8 +27,8 @@ func (job *Job) applyRangeFailed(f *facts.RangeFailed) error {
 		job.RetriedAttempts++
 	}
 
-	failure.recordAttempt(f, endsOnlyAttempt)
-	stage.FailedRanges.Insert(r.From, r.To, failure)
+	failure.RecordAttempt(f, stage)
+	stage.StartedAtMostOnceBatches.RemoveOverlapping(r.From, r.To)
 
 	// After a batch has run out of memory, the stage's new batches are at most half as large.
 	if f.Class == model.ClassKilledMemory {
@@ -72,62 +40,16 @@ func (job *Job) applyRangeFailed(f *facts.RangeFailed) error {
 	return nil
 }
 
-// hasAtMostOnceStart reports whether a batch that may run only once has started on the range.
-func (job *Job) hasAtMostOnceStart(r model.Range) bool {
-	stage, err := job.stageForRange(r)
-	return err == nil && stage.StartedAtMostOnceBatches.Overlaps(r.From, r.To)
-}
-
-// recordAttempt adds a failed attempt to the range's history.
-func (failure *RangeFailure) recordAttempt(f *facts.RangeFailed, endsOnlyAttempt bool) {
-	if f.UsesAttempt {
-		failure.AttemptsUsed++
-	}
-	if endsOnlyAttempt {
-		failure.UsedOnlyAttempt = true
-	}
-	if f.ItemRetriesExhausted {
-		failure.ExtraAttemptState = ExtraAttemptGranted
-		if f.UsesAttempt {
-			failure.ExtraAttemptState = NoAttemptLeft
-		}
-	}
-	if f.HostToAvoid != "" {
-		failure.HostToAvoid = f.HostToAvoid
-	}
-
-	// Remember the fence, so that a repeated report isn't handled twice. The parts of a split range share the list,
-	// so it is clipped before each append.
-	if f.Fence.GetLeaseNumber() > 0 {
-		failure.LoggedAttemptFences = append(slices.Clip(failure.LoggedAttemptFences), model.FenceFromProto(f.Fence))
-	}
-	if f.PostponedRetry != nil {
-		failure.PostponedRetry = f.PostponedRetry
-	}
-
-	// The next leader decides from a final failure whether the records are bad, so such a failure replaces any earlier
-	// one, and stays even if it has no details. A loss is the exception, because its worker may still report the truth.
-	isFinal := f.ItemRetriesExhausted || endsOnlyAttempt
-	hasFinalFailure := failure.UsedOnlyAttempt && failure.Class != model.ClassExpired
-	if isFinal || (failure.Detail == nil && !hasFinalFailure) || model.ShouldReplaceRecordedFailure(failure.Class, f.UsesAttempt) {
-		failure.Class = f.Class
-		failure.Detail = f.Detail
-	}
-	// The range must still run alone only if its lease expired. Any other kind of failure shows that the worker
-	// didn't crash.
-	failure.NeedsCrashIsolation = failure.NeedsCrashIsolation && f.Class == model.ClassExpired
-}
-
 // applyRangeCrashed marks a range as isolated after its worker crashed, so that its next attempt runs alone. It doesn't
 // mark the range of a merge: that range is already done, and so can't have a failure record.
 func (job *Job) applyRangeCrashed(f *facts.RangeCrashed) error {
 	if r := model.RangeFromProto(f.Range); f.Kind != model.KindMerge {
-		stage, failure, err := job.takeRangeFailure(r)
+		stage, failure, err := job.ensureRangeFailure(r)
 		if err != nil {
 			return err
 		}
-		failure.NeedsCrashIsolation = true
-		stage.FailedRanges.Insert(r.From, r.To, failure)
+		failure.RecordCrash(f.Kind == model.KindProcess && job.StagePlan(r.Stage).GetCut().GetSerial())
+		stage.StartedAtMostOnceBatches.RemoveOverlapping(r.From, r.To)
 	}
 	if f.WasIsolated {
 		job.WorkerCrashCount++
@@ -135,15 +57,40 @@ func (job *Job) applyRangeCrashed(f *facts.RangeCrashed) error {
 	return nil
 }
 
-// applyRangeSplit splits a failed range. Each part inherits its failure record.
-func (job *Job) applyRangeSplit(f *facts.RangeSplit) error {
+// applyFailureAmended changes the record of a failed range. It leaves a logged start in place, because the range's
+// lease may still be running.
+func (job *Job) applyFailureAmended(f *facts.FailureAmended) error {
 	r := model.RangeFromProto(f.Range)
-	stage, failure, err := job.takeRangeFailure(r)
+	shortenedTo := model.Position(f.ShortenedTo)
+	if shortenedTo != 0 && (shortenedTo <= r.From || shortenedTo >= r.To) {
+		return fmt.Errorf("positions %d to %d of stage %d of job %d are shortened to end at %d", r.From, r.To, r.Stage, job.ID, shortenedTo)
+	}
+	stage, failure, err := job.ensureRangeFailure(r)
 	if err != nil {
 		return err
 	}
 
-	failure.UsedOnlyAttempt = false
+	failure.Amend(f)
+	if shortenedTo != 0 {
+		kept := *failure
+		stage.FailedRanges.RemoveOverlapping(r.From, r.To)
+		stage.FailedRanges.Insert(r.From, shortenedTo, kept)
+	}
+	return nil
+}
+
+// applyRangeSplit splits a failed range. Each part inherits its failures.
+func (job *Job) applyRangeSplit(f *facts.RangeSplit) error {
+	r := model.RangeFromProto(f.Range)
+	stage, whole, err := job.ensureRangeFailure(r)
+	if err != nil {
+		return err
+	}
+
+	whole.refineLastError(f.Detail)
+	failure := whole.inheritedByParts()
+	stage.FailedRanges.RemoveOverlapping(r.From, r.To)
+	stage.StartedAtMostOnceBatches.RemoveOverlapping(r.From, r.To)
 	from := f.Range.From
 	to := f.Range.To
 	for _, at := range append(slices.Clone(f.SplitPoints), to) {
@@ -157,24 +104,22 @@ func (job *Job) applyRangeSplit(f *facts.RangeSplit) error {
 	return nil
 }
 
-// takeRangeFailure removes and returns a range's failure record, so that the caller can replace it.
-func (job *Job) takeRangeFailure(r model.Range) (*Stage, RangeFailure, error) {
+// ensureRangeFailure returns a range's failure record, which the caller may change. If the range has none, it gets an
+// empty one, which replaces the records of all ranges that overlap it.
+func (job *Job) ensureRangeFailure(r model.Range) (*Stage, *RangeFailure, error) {
 	stage, err := job.stageForRange(r)
 	if err != nil {
-		return nil, RangeFailure{}, err
+		return nil, nil, err
 	}
 	if stage.DoneRanges.Overlaps(r.From, r.To) {
-		return nil, RangeFailure{}, fmt.Errorf("positions %d to %d of stage %d of job %d fail, and some are done",
-			r.From, r.To, r.Stage, job.ID)
+		return nil, nil, fmt.Errorf("positions %d to %d of stage %d of job %d fail, and some are done", r.From, r.To, r.Stage, job.ID)
 	}
 
-	var failure RangeFailure
-	if x := stage.FailedRanges.FindExact(r.From, r.To); x != nil {
-		failure = x.Value
+	if stage.FailedRanges.FindExact(r.From, r.To) == nil {
+		stage.FailedRanges.RemoveOverlapping(r.From, r.To)
+		stage.FailedRanges.Insert(r.From, r.To, RangeFailure{})
 	}
-	stage.FailedRanges.RemoveOverlapping(r.From, r.To)
-	stage.StartedAtMostOnceBatches.RemoveOverlapping(r.From, r.To)
-	return stage, failure, nil
+	return stage, &stage.FailedRanges.FindExact(r.From, r.To).Value, nil
 }
 
 // excludeFinalFailureFromRetries corrects Job.UserVisibleRetries when the ledger gives up on a batch. The batch's last
@@ -185,7 +130,8 @@ func (job *Job) excludeFinalFailureFromRetries(r model.Range) {
 	if err != nil {
 		return
 	}
-	if x := stage.FailedRanges.FindExact(r.From, r.To); x != nil && x.Value.AttemptsUsed > 0 && x.Value.ExtraAttemptState == 0 {
+	x := stage.FailedRanges.FindExact(r.From, r.To)
+	if x != nil && x.Value.AttemptsUsed+x.Value.SearchAttemptsUsed > 0 && x.Value.ExtraAttemptState == 0 {
 		job.UserVisibleRetries = max(job.UserVisibleRetries-1, 0)
 	}
 }

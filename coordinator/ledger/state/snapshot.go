@@ -192,6 +192,7 @@ func (stage *Stage) toProto() *facts.Stage {
 		Batches:                   stage.BatchCount,
 		Merges:                    stage.MergeCount,
 		Elapsed:                   int64(stage.TotalBatchTime),
+		SuccessCount:              stage.SuccessCount,
 		BatchCountBeforeRetry:     stage.BatchCountBeforeRetry,
 		PastIterationRoundTotals:  stage.PastIterationRoundTotals.toProto(),
 	}
@@ -226,15 +227,33 @@ func failedRangeToProto(x batching.Span[RangeFailure]) *facts.FailedRange {
 	f := x.Value
 	return &facts.FailedRange{
 		From: int64(x.From), To: int64(x.To),
-		AttemptsUsed:        f.AttemptsUsed,
-		LoggedAttemptFences: mapSlice(f.LoggedAttemptFences, model.Fence.Proto),
-		Class:               f.Class,
-		Detail:              f.Detail,
-		NeedsCrashIsolation: f.NeedsCrashIsolation,
-		ExtraAttemptState:   f.ExtraAttemptState,
-		HostToAvoid:         f.HostToAvoid,
-		UsedOnlyAttempt:     f.UsedOnlyAttempt,
-		PostponedRetry:      f.PostponedRetry,
+		AttemptsUsed:            f.AttemptsUsed,
+		LoggedAttemptFences:     mapSlice(f.LoggedAttemptFences, model.Fence.Proto),
+		Class:                   f.FirstClass,
+		Detail:                  f.FirstDetail,
+		NeedsCrashIsolation:     f.NeedsCrashIsolation,
+		ExtraAttemptState:       f.ExtraAttemptState,
+		HostToAvoid:             f.HostToAvoid,
+		UsedOnlyAttempt:         f.UsedOnlyAttempt,
+		PostponedRetry:          f.PostponedRetry,
+		LastError:               f.LastError.toProto(),
+		FirstFailedAt:           int64(f.FirstFailedAt),
+		SearchAttemptsUsed:      f.SearchAttemptsUsed,
+		InheritedAttempts:       f.InheritedAttempts,
+		ConsecutiveLosses:       f.ConsecutiveLosses,
+		CrashCount:              f.CrashCount,
+		SuccessesBeforeFailure:  f.SuccessesBeforeFailure,
+		IsIndivisible:           f.IsIndivisible,
+		IsGivenUp:               f.IsGivenUp,
+		IsLostItem:              f.IsLostItem,
+		NeedsAllSlots:           f.NeedsAllSlots,
+		InsufficientMemoryBytes: f.InsufficientMemoryBytes,
+	}
+}
+
+func (e AttemptError) toProto() *facts.AttemptError {
+	return &facts.AttemptError{
+		Class: e.Class, Detail: e.Detail, Reason: e.Reason, Worker: string(e.Worker), Attempt: e.Attempt, WasReported: e.WasReported,
 	}
 }
 

@@ -206,6 +206,7 @@ func (d *snapshotDecoder) decodeStage(m *facts.Stage) *Stage {
 		BatchCount:                m.Batches,
 		MergeCount:                m.Merges,
 		TotalBatchTime:            model.Duration(m.Elapsed),
+		SuccessCount:              m.SuccessCount,
 		BatchCountBeforeRetry:     m.BatchCountBeforeRetry,
 		PastIterationRoundTotals:  stageTotalsFromProto(m.PastIterationRoundTotals),
 	}
@@ -273,19 +274,43 @@ func spansFromBounds[T any](d *snapshotDecoder, bounds []int64) (s batching.Span
 func failedRangesFromProto(list []*facts.FailedRange) (s batching.Spans[RangeFailure]) {
 	for _, m := range list {
 		f := RangeFailure{
-			AttemptsUsed:        m.AttemptsUsed,
-			LoggedAttemptFences: mapSlice(m.LoggedAttemptFences, model.FenceFromProto),
-			Class:               m.Class,
-			Detail:              m.Detail,
-			NeedsCrashIsolation: m.NeedsCrashIsolation,
-			ExtraAttemptState:   m.ExtraAttemptState,
-			HostToAvoid:         m.HostToAvoid,
-			UsedOnlyAttempt:     m.UsedOnlyAttempt,
-			PostponedRetry:      m.PostponedRetry,
+			AttemptsUsed:            m.AttemptsUsed,
+			LoggedAttemptFences:     mapSlice(m.LoggedAttemptFences, model.FenceFromProto),
+			FirstClass:              m.Class,
+			FirstDetail:             m.Detail,
+			NeedsCrashIsolation:     m.NeedsCrashIsolation,
+			ExtraAttemptState:       m.ExtraAttemptState,
+			HostToAvoid:             m.HostToAvoid,
+			UsedOnlyAttempt:         m.UsedOnlyAttempt,
+			PostponedRetry:          m.PostponedRetry,
+			LastError:               attemptErrorFromProto(m.LastError),
+			FirstFailedAt:           model.Time(m.FirstFailedAt),
+			SearchAttemptsUsed:      m.SearchAttemptsUsed,
+			InheritedAttempts:       m.InheritedAttempts,
+			ConsecutiveLosses:       m.ConsecutiveLosses,
+			CrashCount:              m.CrashCount,
+			SuccessesBeforeFailure:  m.SuccessesBeforeFailure,
+			IsIndivisible:           m.IsIndivisible,
+			IsGivenUp:               m.IsGivenUp,
+			IsLostItem:              m.IsLostItem,
+			NeedsAllSlots:           m.NeedsAllSlots,
+			InsufficientMemoryBytes: m.InsufficientMemoryBytes,
+		}
+		// A snapshot of version 0.1.0 has only one error, and doesn't mark a failed item as indivisible.
+		if m.LastError == nil {
+			f.LastError = AttemptError{Class: m.Class, Detail: m.Detail}
+			f.IsIndivisible = m.ExtraAttemptState > 0
 		}
 		s.Insert(model.Position(m.From), model.Position(m.To), f)
 	}
 	return s
+}
+
+func attemptErrorFromProto(m *facts.AttemptError) AttemptError {
+	return AttemptError{
+		Class: m.GetClass(), Detail: m.GetDetail(), Reason: m.GetReason(), Worker: model.WorkerID(m.GetWorker()),
+		Attempt: m.GetAttempt(), WasReported: m.GetWasReported(),
+	}
 }
 
 func atMostOnceStartsFromProto(list []*facts.RangeStarted) (s batching.Spans[*facts.RangeStarted]) {

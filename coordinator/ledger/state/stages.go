@@ -66,6 +66,9 @@ type Stage struct {
 	BatchCount     int64
 	MergeCount     int64
 	TotalBatchTime model.Duration
+	// SuccessCount increases with each finished batch that was not dead-lettered. Only differences between its values
+	// have a meaning; see HasSucceededSince.
+	SuccessCount int64
 	// BatchCountBeforeRetry is the value of BatchCount at the job's last retry.
 	BatchCountBeforeRetry int64
 	// PastIterationRoundTotals has the stage's counts from the earlier rounds of an iteration. All other counts in

@@ -54,6 +54,9 @@
 //     leader starts a batch without retries again".
 //   - A grant beyond the durable high-water mark waits for the log, so the next leader knows which positions may be
 //     leased. handed-out.txt.
+//   - A batch's failures are recorded only in the log, so a new leader gives the batch the same verdict. Full disks and
+//     failed merges are the exceptions. batch_failure.go, lost-across-failovers.txt; "failures: the leader counts
+//     attempts that are not in the log".
 //   - Gossip alone ends no lease: the worker's session must also be broken or silent. "gossip alone makes a worker
 //     dead".
 //

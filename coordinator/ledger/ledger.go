@@ -94,14 +94,8 @@ type Decision struct {
 	WakeAt model.Time
 }
 
-// New returns the ledger for a leader's new term. The argument wall is the wall-clock time at which the term
-// begins. New panics if the term is not higher than all earlier terms.
-func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall model.Time) *Ledger {
-	if term <= s.CurrentTerm() {
-		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.CurrentTerm()))
-	}
-
-	at := termStartTime(s, wall)
+// newEmptyLedger returns a ledger over the given state that has neither live jobs nor workers yet.
+func newEmptyLedger(cfg Config, s *state.State, log model.LogID, term model.Term, at model.Time) *Ledger {
 	l := &Ledger{
 		cfg:                         cfg,
 		state:                       s,
@@ -125,6 +119,18 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 	}
 	l.timers.less = timer.firesBefore
 	l.jobOrderScratchHeap.less = l.isServedBefore
+	return l
+}
+
+// New returns the ledger for a leader's new term. The argument wall is the wall-clock time at which the term
+// begins. New panics if the term is not higher than all earlier terms.
+func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall model.Time) *Ledger {
+	if term <= s.CurrentTerm() {
+		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.CurrentTerm()))
+	}
+
+	at := termStartTime(s, wall)
+	l := newEmptyLedger(cfg, s, log, term, at)
 
 	// The previous leader's workers may still hold leases, so expect them to reconnect. In a local run, however, they
 	// ended along with the previous process.

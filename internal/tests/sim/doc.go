@@ -29,6 +29,7 @@
 //   - an ended job is kept for its retention period, unless it is removed or too many jobs have ended;
 //   - a batch without retries starts once, whichever processes are lost;
 //   - an item gets its retries and its extra attempt but no more, and is given up at its tenth loss in a row;
+//   - a ledger that is rebuilt from the leader's state gives every failed batch the same verdict;
 //   - a failed item waits a minute for a host that is busy with other work, and at most five for a pool;
 //   - a retry may change limits and wait for uploads, and a failed one keeps its finished ranges;
 //   - the jobs of a bookmark run one at a time, and a retry commits only the dead-lettered records;

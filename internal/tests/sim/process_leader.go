@@ -32,8 +32,9 @@ type leader struct {
 	inheritance            failoverInheritance
 	slotOwningLeases       slotOwningLeases
 	retryModelsByJob       map[model.JobID]*retryModel
-	orderedRepairs         []ledger.RepairOutput // all that this leader has ordered
-	timerGeneration        int                   // the number of timers set so far; only the latest timer fires
+	orderedRepairs         []ledger.RepairOutput    // all that this leader has ordered
+	checkedFailedBatches   []ledger.FailedBatchView // as of the previous step
+	timerGeneration        int                      // the number of timers set so far; only the latest timer fires
 
 	termStartedAt      model.Time
 	lastInheritedJobID model.JobID
@@ -93,6 +94,7 @@ func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 	l.w.checker.checkDecision(l, &d)
 	l.w.checker.checkStreamLeases(l, drivers, e, &d)
 	l.w.checker.checkRetryPolicy(l, e, &d)
+	l.w.checker.checkFailuresSurviveFailover(l, &d)
 	for _, o := range d.Orders {
 		switch o := o.(type) {
 		case ledger.Grant:

@@ -106,7 +106,7 @@ func (l *Ledger) logAndJudgeFailure(batch *batch, worker *workers.Worker, attemp
 	class := attemptErr.Class
 	policy := verdict.PolicyByClass[class]
 	// The only allowed attempt is not used up if the worker couldn't even start the program.
-	endsOnlyAttempt := batch.isAtMostOnce() && (!model.IsWorkerSpecificFailure(class) || batch.isRerunForbidden())
+	endsOnlyAttempt := batch.isAtMostOnce() && !model.IsWorkerSpecificFailure(class)
 
 	isOutage, isWaitFutile := false, false
 	countsForBreaker := policy.MayBeOutage && !isInvocation && batch.failureMayTripBreaker(endsOnlyAttempt)

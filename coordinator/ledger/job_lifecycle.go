@@ -217,7 +217,7 @@ func (j *job) isMovingOutputIntoPlace() bool {
 
 // hasBeenLeased reports whether a batch of the stage was leased, or may have been by a previous leader.
 func (s *stage) hasBeenLeased() bool {
-	wasLeased := func(span batching.Span[*batch]) bool { return span.Value.leasesGranted > 0 }
+	wasLeased := func(span batching.Span[*batch]) bool { return span.Value.leasesGranted > 0 || span.Value.hasFailed() }
 	return s.heldBackAfterFailoverUpTo > 0 || slices.ContainsFunc(s.batches.List, wasLeased)
 }
 

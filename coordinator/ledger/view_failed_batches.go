@@ -67,7 +67,6 @@ func (l *Ledger) failedBatchView(batch *batch) FailedBatchView {
 	summary := l.summarizeFailedBatch(batch)
 	summary.OtherBatchesRunning = false
 	summary.AllCallsFail = false
-	summary.IsCommittingOutputFiles = false
 	summary.HasWorkerWithMoreMemory = false
 	summary.IsSharedDiskFull = false
 

@@ -172,6 +172,8 @@ func (failure *RangeFailure) keepErrors(f *facts.RangeFailed, endsOnlyAttempt bo
 		failure.LastError = AttemptError{Class: failure.FirstClass, Detail: failure.FirstDetail}
 	case isFinal || f.FailsJob:
 		failure.LastError = latest
+	case failure.UsedOnlyAttempt && model.IsWorkerSpecificFailure(f.Class):
+		// A late report from a worker that couldn't start the batch doesn't explain why the batch may not run again.
 	case model.IsBisectOrDeadLetterLease(f.Kind) && !supersedes(last.Class):
 		// Keep the error that started the search for the bad record.
 	case f.Kind == model.KindProcess && failure.IsIndivisible && f.Class != model.ClassUnavailable:

@@ -58,9 +58,11 @@ func (l *Ledger) handleEarlyStop(lease *lease, worker *workers.Worker, outcome *
 		l.fleet.RecordFailure(worker)
 		stage.job.history.RecordFailedCall(failed.inputRange(), worker.ID, stop)
 		attemptErr := attemptError{
-			AttemptError: state.AttemptError{Class: model.ClassRetryable, Detail: stop.Failure, Worker: worker.ID, Attempt: failed.leasesGranted},
-			fence:        model.FenceFromProto(outcome.Fence),
-			callRetries:  callRetries,
+			AttemptError: state.AttemptError{
+				Class: model.ClassRetryable, Detail: stop.Failure, Worker: worker.ID, Attempt: failed.leasesGranted,
+			},
+			fence:       model.FenceFromProto(outcome.Fence),
+			callRetries: callRetries,
 		}
 		if failed.canMakePostponedRetry(stop.PostponedRetry) {
 			l.recordFailureBlame(failed, worker, attemptErr.AttemptError)

@@ -46,6 +46,7 @@ type Fact struct {
 	//	*Fact_LeaseHighWaterSet
 	//	*Fact_RangeDone
 	//	*Fact_RangeFailed
+	//	*Fact_FailureAmended
 	//	*Fact_OutputsPacked
 	//	*Fact_ResultRead
 	//	*Fact_JobEnded
@@ -190,6 +191,15 @@ func (x *Fact) GetRangeFailed() *RangeFailed {
 	if x != nil {
 		if x, ok := x.Change.(*Fact_RangeFailed); ok {
 			return x.RangeFailed
+		}
+	}
+	return nil
+}
+
+func (x *Fact) GetFailureAmended() *FailureAmended {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_FailureAmended); ok {
+			return x.FailureAmended
 		}
 	}
 	return nil
@@ -469,6 +479,10 @@ type Fact_RangeFailed struct {
 	RangeFailed *RangeFailed `protobuf:"bytes,9,opt,name=range_failed,json=rangeFailed,oneof"`
 }
 
+type Fact_FailureAmended struct {
+	FailureAmended *FailureAmended `protobuf:"bytes,60,opt,name=failure_amended,json=failureAmended,oneof"`
+}
+
 type Fact_OutputsPacked struct {
 	OutputsPacked *OutputsPacked `protobuf:"bytes,10,opt,name=outputs_packed,json=outputsPacked,oneof"`
 }
@@ -590,6 +604,8 @@ func (*Fact_LeaseHighWaterSet) isFact_Change() {}
 func (*Fact_RangeDone) isFact_Change() {}
 
 func (*Fact_RangeFailed) isFact_Change() {}
+
+func (*Fact_FailureAmended) isFact_Change() {}
 
 func (*Fact_OutputsPacked) isFact_Change() {}
 
@@ -1937,7 +1953,7 @@ func (x *RangeDone) GetLateDeadLetters() int64 {
 	return 0
 }
 
-// RangeFailed: an attempt failed.
+// RangeFailed: an attempt failed, or was lost.
 type RangeFailed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The attempt's lease, if its worker reported the failure.
@@ -1956,9 +1972,25 @@ type RangeFailed struct {
 	// The range is one record, which waits for this retry.
 	PostponedRetry *workv1.PostponedRetry `protobuf:"bytes,240,opt,name=postponed_retry,json=postponedRetry" json:"postponed_retry,omitempty"`
 	// As in Outcome.
-	CallRetries   uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CallRetries uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
+	// The lease's kind. Version 0.1.0 wrote neither this field nor the following ones.
+	Kind   millracev1.LeaseKind `protobuf:"varint,8,opt,name=kind,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
+	At     int64                `protobuf:"varint,9,opt,name=at" json:"at,omitempty"`
+	Worker string               `protobuf:"bytes,10,opt,name=worker" json:"worker,omitempty"`
+	// As in Lease.
+	Attempt uint32 `protobuf:"varint,11,opt,name=attempt" json:"attempt,omitempty"`
+	// What has happened, if there is no `detail` to say so.
+	Reason string `protobuf:"bytes,12,opt,name=reason" json:"reason,omitempty"`
+	// The batch may run only once, and has done so.
+	EndsOnlyAttempt bool `protobuf:"varint,13,opt,name=ends_only_attempt,json=endsOnlyAttempt" json:"ends_only_attempt,omitempty"`
+	// The stage is paused for an outage, which is the likely cause of this failure.
+	DuringOutage bool `protobuf:"varint,14,opt,name=during_outage,json=duringOutage" json:"during_outage,omitempty"`
+	// The job is about to fail because of this error.
+	FailsJob bool `protobuf:"varint,15,opt,name=fails_job,json=failsJob" json:"fails_job,omitempty"`
+	// If the batch has run out of memory although it had a whole worker: the size of that memory.
+	InsufficientMemoryBytes int64 `protobuf:"varint,16,opt,name=insufficient_memory_bytes,json=insufficientMemoryBytes" json:"insufficient_memory_bytes,omitempty"`
+	unknownFields           protoimpl.UnknownFields
+	sizeCache               protoimpl.SizeCache
 }
 
 func (x *RangeFailed) Reset() {
@@ -2054,6 +2086,177 @@ func (x *RangeFailed) GetCallRetries() uint32 {
 	return 0
 }
 
+func (x *RangeFailed) GetKind() millracev1.LeaseKind {
+	if x != nil {
+		return x.Kind
+	}
+	return millracev1.LeaseKind(0)
+}
+
+func (x *RangeFailed) GetAt() int64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
+}
+
+func (x *RangeFailed) GetWorker() string {
+	if x != nil {
+		return x.Worker
+	}
+	return ""
+}
+
+func (x *RangeFailed) GetAttempt() uint32 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
+}
+
+func (x *RangeFailed) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *RangeFailed) GetEndsOnlyAttempt() bool {
+	if x != nil {
+		return x.EndsOnlyAttempt
+	}
+	return false
+}
+
+func (x *RangeFailed) GetDuringOutage() bool {
+	if x != nil {
+		return x.DuringOutage
+	}
+	return false
+}
+
+func (x *RangeFailed) GetFailsJob() bool {
+	if x != nil {
+		return x.FailsJob
+	}
+	return false
+}
+
+func (x *RangeFailed) GetInsufficientMemoryBytes() int64 {
+	if x != nil {
+		return x.InsufficientMemoryBytes
+	}
+	return 0
+}
+
+// FailureAmended: the ledger has drawn a conclusion about a failed range, without another failed attempt.
+type FailureAmended struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Range *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
+	// The batch has run out of memory, and gets all of a worker's slots from now on.
+	NeedsAllSlots bool `protobuf:"varint,2,opt,name=needs_all_slots,json=needsAllSlots" json:"needs_all_slots,omitempty"`
+	// The batch has run alone for long without a crash, and may share a worker again.
+	EndsIsolation bool `protobuf:"varint,3,opt,name=ends_isolation,json=endsIsolation" json:"ends_isolation,omitempty"`
+	// A worker has found no place at which to split the batch.
+	IsIndivisible bool `protobuf:"varint,4,opt,name=is_indivisible,json=isIndivisible" json:"is_indivisible,omitempty"`
+	// The batch has lost too many workers, and may not start again.
+	IsGivenUp bool `protobuf:"varint,5,opt,name=is_given_up,json=isGivenUp" json:"is_given_up,omitempty"`
+	// With `is_given_up`: the batch is one item, which counts as failed with the error in `detail`.
+	FailsItem bool `protobuf:"varint,6,opt,name=fails_item,json=failsItem" json:"fails_item,omitempty"`
+	// If present, an error that describes the failure better than the recorded one.
+	Detail *millracev1.Failure `protobuf:"bytes,7,opt,name=detail" json:"detail,omitempty"`
+	// If not 0, the range now ends here, because its worker has returned the other records.
+	ShortenedTo   int64 `protobuf:"varint,8,opt,name=shortened_to,json=shortenedTo" json:"shortened_to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailureAmended) Reset() {
+	*x = FailureAmended{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailureAmended) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailureAmended) ProtoMessage() {}
+
+func (x *FailureAmended) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailureAmended.ProtoReflect.Descriptor instead.
+func (*FailureAmended) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *FailureAmended) GetRange() *millracev1.Range {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *FailureAmended) GetNeedsAllSlots() bool {
+	if x != nil {
+		return x.NeedsAllSlots
+	}
+	return false
+}
+
+func (x *FailureAmended) GetEndsIsolation() bool {
+	if x != nil {
+		return x.EndsIsolation
+	}
+	return false
+}
+
+func (x *FailureAmended) GetIsIndivisible() bool {
+	if x != nil {
+		return x.IsIndivisible
+	}
+	return false
+}
+
+func (x *FailureAmended) GetIsGivenUp() bool {
+	if x != nil {
+		return x.IsGivenUp
+	}
+	return false
+}
+
+func (x *FailureAmended) GetFailsItem() bool {
+	if x != nil {
+		return x.FailsItem
+	}
+	return false
+}
+
+func (x *FailureAmended) GetDetail() *millracev1.Failure {
+	if x != nil {
+		return x.Detail
+	}
+	return nil
+}
+
+func (x *FailureAmended) GetShortenedTo() int64 {
+	if x != nil {
+		return x.ShortenedTo
+	}
+	return 0
+}
+
 // RangeStarted: a batch that may run only once is leased. The grant waits for this fact.
 type RangeStarted struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2069,7 +2272,7 @@ type RangeStarted struct {
 
 func (x *RangeStarted) Reset() {
 	*x = RangeStarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2081,7 +2284,7 @@ func (x *RangeStarted) String() string {
 func (*RangeStarted) ProtoMessage() {}
 
 func (x *RangeStarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2094,7 +2297,7 @@ func (x *RangeStarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeStarted.ProtoReflect.Descriptor instead.
 func (*RangeStarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RangeStarted) GetRange() *millracev1.Range {
@@ -2138,7 +2341,7 @@ type RangeCrashed struct {
 
 func (x *RangeCrashed) Reset() {
 	*x = RangeCrashed{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2150,7 +2353,7 @@ func (x *RangeCrashed) String() string {
 func (*RangeCrashed) ProtoMessage() {}
 
 func (x *RangeCrashed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2163,7 +2366,7 @@ func (x *RangeCrashed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCrashed.ProtoReflect.Descriptor instead.
 func (*RangeCrashed) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RangeCrashed) GetKind() millracev1.LeaseKind {
@@ -2189,6 +2392,7 @@ func (x *RangeCrashed) GetWasIsolated() bool {
 
 // LeaseLost: a worker died, crashed or fell silent while it ran a batch, and the batch runs again.
 // Users see a retry, but the batch uses no attempt, and the job none of its retry budget.
+// A RangeFailed or RangeCrashed fact adds the loss to the batch's own record.
 type LeaseLost struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
@@ -2198,7 +2402,7 @@ type LeaseLost struct {
 
 func (x *LeaseLost) Reset() {
 	*x = LeaseLost{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2210,7 +2414,7 @@ func (x *LeaseLost) String() string {
 func (*LeaseLost) ProtoMessage() {}
 
 func (x *LeaseLost) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2223,7 +2427,7 @@ func (x *LeaseLost) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseLost.ProtoReflect.Descriptor instead.
 func (*LeaseLost) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *LeaseLost) GetJob() uint64 {
@@ -2235,16 +2439,18 @@ func (x *LeaseLost) GetJob() uint64 {
 
 // RangeSplit: a failed range was split into several batches.
 type RangeSplit struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Range         *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
-	SplitPoints   []int64                `protobuf:"varint,2,rep,packed,name=split_points,json=splitPoints" json:"split_points,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Range       *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
+	SplitPoints []int64                `protobuf:"varint,2,rep,packed,name=split_points,json=splitPoints" json:"split_points,omitempty"`
+	// As in FailureAmended.
+	Detail        *millracev1.Failure `protobuf:"bytes,3,opt,name=detail" json:"detail,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RangeSplit) Reset() {
 	*x = RangeSplit{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2256,7 +2462,7 @@ func (x *RangeSplit) String() string {
 func (*RangeSplit) ProtoMessage() {}
 
 func (x *RangeSplit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2269,7 +2475,7 @@ func (x *RangeSplit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeSplit.ProtoReflect.Descriptor instead.
 func (*RangeSplit) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RangeSplit) GetRange() *millracev1.Range {
@@ -2282,6 +2488,13 @@ func (x *RangeSplit) GetRange() *millracev1.Range {
 func (x *RangeSplit) GetSplitPoints() []int64 {
 	if x != nil {
 		return x.SplitPoints
+	}
+	return nil
+}
+
+func (x *RangeSplit) GetDetail() *millracev1.Failure {
+	if x != nil {
+		return x.Detail
 	}
 	return nil
 }
@@ -2300,7 +2513,7 @@ type OutputsPacked struct {
 
 func (x *OutputsPacked) Reset() {
 	*x = OutputsPacked{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2312,7 +2525,7 @@ func (x *OutputsPacked) String() string {
 func (*OutputsPacked) ProtoMessage() {}
 
 func (x *OutputsPacked) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2325,7 +2538,7 @@ func (x *OutputsPacked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputsPacked.ProtoReflect.Descriptor instead.
 func (*OutputsPacked) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *OutputsPacked) GetRange() *millracev1.Range {
@@ -2368,7 +2581,7 @@ type ResultRead struct {
 
 func (x *ResultRead) Reset() {
 	*x = ResultRead{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2380,7 +2593,7 @@ func (x *ResultRead) String() string {
 func (*ResultRead) ProtoMessage() {}
 
 func (x *ResultRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2393,7 +2606,7 @@ func (x *ResultRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultRead.ProtoReflect.Descriptor instead.
 func (*ResultRead) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ResultRead) GetRange() *millracev1.Range {
@@ -2421,7 +2634,7 @@ type DriverReplaced struct {
 
 func (x *DriverReplaced) Reset() {
 	*x = DriverReplaced{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2433,7 +2646,7 @@ func (x *DriverReplaced) String() string {
 func (*DriverReplaced) ProtoMessage() {}
 
 func (x *DriverReplaced) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2446,7 +2659,7 @@ func (x *DriverReplaced) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DriverReplaced.ProtoReflect.Descriptor instead.
 func (*DriverReplaced) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DriverReplaced) GetJob() uint64 {
@@ -2471,7 +2684,7 @@ type InputAppended struct {
 
 func (x *InputAppended) Reset() {
 	*x = InputAppended{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2483,7 +2696,7 @@ func (x *InputAppended) String() string {
 func (*InputAppended) ProtoMessage() {}
 
 func (x *InputAppended) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2496,7 +2709,7 @@ func (x *InputAppended) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InputAppended.ProtoReflect.Descriptor instead.
 func (*InputAppended) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *InputAppended) GetJob() uint64 {
@@ -2540,7 +2753,7 @@ type Producer struct {
 
 func (x *Producer) Reset() {
 	*x = Producer{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2552,7 +2765,7 @@ func (x *Producer) String() string {
 func (*Producer) ProtoMessage() {}
 
 func (x *Producer) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2565,7 +2778,7 @@ func (x *Producer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Producer.ProtoReflect.Descriptor instead.
 func (*Producer) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Producer) GetName() string {
@@ -2602,7 +2815,7 @@ type ResultsCommitted struct {
 
 func (x *ResultsCommitted) Reset() {
 	*x = ResultsCommitted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2614,7 +2827,7 @@ func (x *ResultsCommitted) String() string {
 func (*ResultsCommitted) ProtoMessage() {}
 
 func (x *ResultsCommitted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2627,7 +2840,7 @@ func (x *ResultsCommitted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultsCommitted.ProtoReflect.Descriptor instead.
 func (*ResultsCommitted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ResultsCommitted) GetJob() uint64 {
@@ -2669,7 +2882,7 @@ type CommittedOffsets struct {
 
 func (x *CommittedOffsets) Reset() {
 	*x = CommittedOffsets{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2681,7 +2894,7 @@ func (x *CommittedOffsets) String() string {
 func (*CommittedOffsets) ProtoMessage() {}
 
 func (x *CommittedOffsets) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2694,7 +2907,7 @@ func (x *CommittedOffsets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommittedOffsets.ProtoReflect.Descriptor instead.
 func (*CommittedOffsets) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CommittedOffsets) GetWriterJob() uint64 {
@@ -2743,7 +2956,7 @@ type ResultsConfirmed struct {
 
 func (x *ResultsConfirmed) Reset() {
 	*x = ResultsConfirmed{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2755,7 +2968,7 @@ func (x *ResultsConfirmed) String() string {
 func (*ResultsConfirmed) ProtoMessage() {}
 
 func (x *ResultsConfirmed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2768,7 +2981,7 @@ func (x *ResultsConfirmed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultsConfirmed.ProtoReflect.Descriptor instead.
 func (*ResultsConfirmed) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ResultsConfirmed) GetJob() uint64 {
@@ -2806,7 +3019,7 @@ type JobEnded struct {
 
 func (x *JobEnded) Reset() {
 	*x = JobEnded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2818,7 +3031,7 @@ func (x *JobEnded) String() string {
 func (*JobEnded) ProtoMessage() {}
 
 func (x *JobEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2831,7 +3044,7 @@ func (x *JobEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobEnded.ProtoReflect.Descriptor instead.
 func (*JobEnded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *JobEnded) GetAt() int64 {
@@ -2918,7 +3131,7 @@ type JobFailure struct {
 
 func (x *JobFailure) Reset() {
 	*x = JobFailure{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2930,7 +3143,7 @@ func (x *JobFailure) String() string {
 func (*JobFailure) ProtoMessage() {}
 
 func (x *JobFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2943,7 +3156,7 @@ func (x *JobFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobFailure.ProtoReflect.Descriptor instead.
 func (*JobFailure) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *JobFailure) GetClass() millracev1.OutcomeClass {
@@ -3035,7 +3248,7 @@ type JobRevised struct {
 
 func (x *JobRevised) Reset() {
 	*x = JobRevised{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3047,7 +3260,7 @@ func (x *JobRevised) String() string {
 func (*JobRevised) ProtoMessage() {}
 
 func (x *JobRevised) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3060,7 +3273,7 @@ func (x *JobRevised) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRevised.ProtoReflect.Descriptor instead.
 func (*JobRevised) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *JobRevised) GetJob() uint64 {
@@ -3088,7 +3301,7 @@ type JobWarned struct {
 
 func (x *JobWarned) Reset() {
 	*x = JobWarned{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3100,7 +3313,7 @@ func (x *JobWarned) String() string {
 func (*JobWarned) ProtoMessage() {}
 
 func (x *JobWarned) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3113,7 +3326,7 @@ func (x *JobWarned) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobWarned.ProtoReflect.Descriptor instead.
 func (*JobWarned) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *JobWarned) GetJob() uint64 {
@@ -3149,7 +3362,7 @@ type JobReopened struct {
 
 func (x *JobReopened) Reset() {
 	*x = JobReopened{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3161,7 +3374,7 @@ func (x *JobReopened) String() string {
 func (*JobReopened) ProtoMessage() {}
 
 func (x *JobReopened) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3174,7 +3387,7 @@ func (x *JobReopened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobReopened.ProtoReflect.Descriptor instead.
 func (*JobReopened) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{33}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *JobReopened) GetAt() int64 {
@@ -3239,7 +3452,7 @@ type JobRevision struct {
 
 func (x *JobRevision) Reset() {
 	*x = JobRevision{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3251,7 +3464,7 @@ func (x *JobRevision) String() string {
 func (*JobRevision) ProtoMessage() {}
 
 func (x *JobRevision) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3264,7 +3477,7 @@ func (x *JobRevision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRevision.ProtoReflect.Descriptor instead.
 func (*JobRevision) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{34}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *JobRevision) GetSettings() *JobSettings {
@@ -3335,7 +3548,7 @@ type JobRestarted struct {
 
 func (x *JobRestarted) Reset() {
 	*x = JobRestarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3347,7 +3560,7 @@ func (x *JobRestarted) String() string {
 func (*JobRestarted) ProtoMessage() {}
 
 func (x *JobRestarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3360,7 +3573,7 @@ func (x *JobRestarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRestarted.ProtoReflect.Descriptor instead.
 func (*JobRestarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{35}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *JobRestarted) GetJob() uint64 {
@@ -3408,7 +3621,7 @@ type JobProgressDropped struct {
 
 func (x *JobProgressDropped) Reset() {
 	*x = JobProgressDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3420,7 +3633,7 @@ func (x *JobProgressDropped) String() string {
 func (*JobProgressDropped) ProtoMessage() {}
 
 func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3433,7 +3646,7 @@ func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobProgressDropped.ProtoReflect.Descriptor instead.
 func (*JobProgressDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{36}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *JobProgressDropped) GetJob() uint64 {
@@ -3453,7 +3666,7 @@ type DeadLettersDropped struct {
 
 func (x *DeadLettersDropped) Reset() {
 	*x = DeadLettersDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3465,7 +3678,7 @@ func (x *DeadLettersDropped) String() string {
 func (*DeadLettersDropped) ProtoMessage() {}
 
 func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3478,7 +3691,7 @@ func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLettersDropped.ProtoReflect.Descriptor instead.
 func (*DeadLettersDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{37}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DeadLettersDropped) GetJob() uint64 {
@@ -3499,7 +3712,7 @@ type JobForgotten struct {
 
 func (x *JobForgotten) Reset() {
 	*x = JobForgotten{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3511,7 +3724,7 @@ func (x *JobForgotten) String() string {
 func (*JobForgotten) ProtoMessage() {}
 
 func (x *JobForgotten) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3524,7 +3737,7 @@ func (x *JobForgotten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobForgotten.ProtoReflect.Descriptor instead.
 func (*JobForgotten) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{38}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *JobForgotten) GetAt() int64 {
@@ -3552,7 +3765,7 @@ type KeysDropped struct {
 
 func (x *KeysDropped) Reset() {
 	*x = KeysDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3564,7 +3777,7 @@ func (x *KeysDropped) String() string {
 func (*KeysDropped) ProtoMessage() {}
 
 func (x *KeysDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3577,7 +3790,7 @@ func (x *KeysDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeysDropped.ProtoReflect.Descriptor instead.
 func (*KeysDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{39}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *KeysDropped) GetJobs() []uint64 {
@@ -3611,7 +3824,7 @@ type ResultHeld struct {
 
 func (x *ResultHeld) Reset() {
 	*x = ResultHeld{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3623,7 +3836,7 @@ func (x *ResultHeld) String() string {
 func (*ResultHeld) ProtoMessage() {}
 
 func (x *ResultHeld) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3636,7 +3849,7 @@ func (x *ResultHeld) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultHeld.ProtoReflect.Descriptor instead.
 func (*ResultHeld) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{40}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ResultHeld) GetAt() int64 {
@@ -3729,7 +3942,7 @@ type HeldResultsDropped struct {
 
 func (x *HeldResultsDropped) Reset() {
 	*x = HeldResultsDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3741,7 +3954,7 @@ func (x *HeldResultsDropped) String() string {
 func (*HeldResultsDropped) ProtoMessage() {}
 
 func (x *HeldResultsDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3754,7 +3967,7 @@ func (x *HeldResultsDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldResultsDropped.ProtoReflect.Descriptor instead.
 func (*HeldResultsDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{41}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *HeldResultsDropped) GetOldestCount() uint64 {
@@ -3787,7 +4000,7 @@ type HasReadersSet struct {
 
 func (x *HasReadersSet) Reset() {
 	*x = HasReadersSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[42]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3799,7 +4012,7 @@ func (x *HasReadersSet) String() string {
 func (*HasReadersSet) ProtoMessage() {}
 
 func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[42]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3812,7 +4025,7 @@ func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HasReadersSet.ProtoReflect.Descriptor instead.
 func (*HasReadersSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{42}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *HasReadersSet) GetAt() int64 {
@@ -3862,7 +4075,7 @@ type ClockSkewSet struct {
 
 func (x *ClockSkewSet) Reset() {
 	*x = ClockSkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[43]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3874,7 +4087,7 @@ func (x *ClockSkewSet) String() string {
 func (*ClockSkewSet) ProtoMessage() {}
 
 func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[43]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3887,7 +4100,7 @@ func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClockSkewSet.ProtoReflect.Descriptor instead.
 func (*ClockSkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{43}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ClockSkewSet) GetAt() int64 {
@@ -3908,7 +4121,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xe0\x13\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xae\x14\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -3921,7 +4134,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x14lease_high_water_set\x18\a \x01(\v2$.millrace.facts.v1.LeaseHighWaterSetH\x00R\x11leaseHighWaterSet\x12=\n" +
 	"\n" +
 	"range_done\x18\b \x01(\v2\x1c.millrace.facts.v1.RangeDoneH\x00R\trangeDone\x12C\n" +
-	"\frange_failed\x18\t \x01(\v2\x1e.millrace.facts.v1.RangeFailedH\x00R\vrangeFailed\x12I\n" +
+	"\frange_failed\x18\t \x01(\v2\x1e.millrace.facts.v1.RangeFailedH\x00R\vrangeFailed\x12L\n" +
+	"\x0ffailure_amended\x18< \x01(\v2!.millrace.facts.v1.FailureAmendedH\x00R\x0efailureAmended\x12I\n" +
 	"\x0eoutputs_packed\x18\n" +
 	" \x01(\v2 .millrace.facts.v1.OutputsPackedH\x00R\routputsPacked\x12@\n" +
 	"\vresult_read\x18\v \x01(\v2\x1d.millrace.facts.v1.ResultReadH\x00R\n" +
@@ -4073,7 +4287,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\ajob_end\x18\xe6\x01 \x01(\v2\x1b.millrace.facts.v1.JobEndedR\x06jobEnd\x12!\n" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x128\n" +
 	"\x18checkpointed_input_bytes\x18\f \x01(\x03R\x16checkpointedInputBytes\x12*\n" +
-	"\x11late_dead_letters\x18) \x01(\x03R\x0flateDeadLetters\"\xb1\x03\n" +
+	"\x11late_dead_letters\x18) \x01(\x03R\x0flateDeadLetters\"\xe1\x05\n" +
 	"\vRangeFailed\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +
@@ -4083,7 +4297,27 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x16item_retries_exhausted\x18\x06 \x01(\bR\x14itemRetriesExhausted\x12\"\n" +
 	"\rhost_to_avoid\x18\a \x01(\tR\vhostToAvoid\x12J\n" +
 	"\x0fpostponed_retry\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\x0epostponedRetry\x12!\n" +
-	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xa1\x01\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x12*\n" +
+	"\x04kind\x18\b \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12\x0e\n" +
+	"\x02at\x18\t \x01(\x03R\x02at\x12\x16\n" +
+	"\x06worker\x18\n" +
+	" \x01(\tR\x06worker\x12\x18\n" +
+	"\aattempt\x18\v \x01(\rR\aattempt\x12\x16\n" +
+	"\x06reason\x18\f \x01(\tR\x06reason\x12*\n" +
+	"\x11ends_only_attempt\x18\r \x01(\bR\x0fendsOnlyAttempt\x12#\n" +
+	"\rduring_outage\x18\x0e \x01(\bR\fduringOutage\x12\x1b\n" +
+	"\tfails_job\x18\x0f \x01(\bR\bfailsJob\x12:\n" +
+	"\x19insufficient_memory_bytes\x18\x10 \x01(\x03R\x17insufficientMemoryBytes\"\xc0\x02\n" +
+	"\x0eFailureAmended\x12(\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12&\n" +
+	"\x0fneeds_all_slots\x18\x02 \x01(\bR\rneedsAllSlots\x12%\n" +
+	"\x0eends_isolation\x18\x03 \x01(\bR\rendsIsolation\x12%\n" +
+	"\x0eis_indivisible\x18\x04 \x01(\bR\risIndivisible\x12\x1e\n" +
+	"\vis_given_up\x18\x05 \x01(\bR\tisGivenUp\x12\x1d\n" +
+	"\n" +
+	"fails_item\x18\x06 \x01(\bR\tfailsItem\x12,\n" +
+	"\x06detail\x18\a \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12!\n" +
+	"\fshortened_to\x18\b \x01(\x03R\vshortenedTo\"\xa1\x01\n" +
 	"\fRangeStarted\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12 \n" +
@@ -4094,11 +4328,12 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12!\n" +
 	"\fwas_isolated\x18\x03 \x01(\bR\vwasIsolated\"\x1d\n" +
 	"\tLeaseLost\x12\x10\n" +
-	"\x03job\x18\x01 \x01(\x04R\x03job\"Y\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\"\x87\x01\n" +
 	"\n" +
 	"RangeSplit\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12!\n" +
-	"\fsplit_points\x18\x02 \x03(\x03R\vsplitPoints\"\x95\x01\n" +
+	"\fsplit_points\x18\x02 \x03(\x03R\vsplitPoints\x12,\n" +
+	"\x06detail\x18\x03 \x01(\v2\x14.millrace.v1.FailureR\x06detail\"\x95\x01\n" +
 	"\rOutputsPacked\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x16\n" +
 	"\x06object\x18\x02 \x01(\tR\x06object\x12!\n" +
@@ -4236,7 +4471,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                  // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),             // 1: millrace.facts.v1.TermBegan
@@ -4255,158 +4490,164 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*LeaseHighWaterSet)(nil),     // 14: millrace.facts.v1.LeaseHighWaterSet
 	(*RangeDone)(nil),             // 15: millrace.facts.v1.RangeDone
 	(*RangeFailed)(nil),           // 16: millrace.facts.v1.RangeFailed
-	(*RangeStarted)(nil),          // 17: millrace.facts.v1.RangeStarted
-	(*RangeCrashed)(nil),          // 18: millrace.facts.v1.RangeCrashed
-	(*LeaseLost)(nil),             // 19: millrace.facts.v1.LeaseLost
-	(*RangeSplit)(nil),            // 20: millrace.facts.v1.RangeSplit
-	(*OutputsPacked)(nil),         // 21: millrace.facts.v1.OutputsPacked
-	(*ResultRead)(nil),            // 22: millrace.facts.v1.ResultRead
-	(*DriverReplaced)(nil),        // 23: millrace.facts.v1.DriverReplaced
-	(*InputAppended)(nil),         // 24: millrace.facts.v1.InputAppended
-	(*Producer)(nil),              // 25: millrace.facts.v1.Producer
-	(*ResultsCommitted)(nil),      // 26: millrace.facts.v1.ResultsCommitted
-	(*CommittedOffsets)(nil),      // 27: millrace.facts.v1.CommittedOffsets
-	(*ResultsConfirmed)(nil),      // 28: millrace.facts.v1.ResultsConfirmed
-	(*JobEnded)(nil),              // 29: millrace.facts.v1.JobEnded
-	(*JobFailure)(nil),            // 30: millrace.facts.v1.JobFailure
-	(*JobRevised)(nil),            // 31: millrace.facts.v1.JobRevised
-	(*JobWarned)(nil),             // 32: millrace.facts.v1.JobWarned
-	(*JobReopened)(nil),           // 33: millrace.facts.v1.JobReopened
-	(*JobRevision)(nil),           // 34: millrace.facts.v1.JobRevision
-	(*JobRestarted)(nil),          // 35: millrace.facts.v1.JobRestarted
-	(*JobProgressDropped)(nil),    // 36: millrace.facts.v1.JobProgressDropped
-	(*DeadLettersDropped)(nil),    // 37: millrace.facts.v1.DeadLettersDropped
-	(*JobForgotten)(nil),          // 38: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),           // 39: millrace.facts.v1.KeysDropped
-	(*ResultHeld)(nil),            // 40: millrace.facts.v1.ResultHeld
-	(*HeldResultsDropped)(nil),    // 41: millrace.facts.v1.HeldResultsDropped
-	(*HasReadersSet)(nil),         // 42: millrace.facts.v1.HasReadersSet
-	(*ClockSkewSet)(nil),          // 43: millrace.facts.v1.ClockSkewSet
-	nil,                           // 44: millrace.facts.v1.GroupCordon.LabelsEntry
-	nil,                           // 45: millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	(*durationpb.Duration)(nil),   // 46: google.protobuf.Duration
-	(*millracev1.Limits)(nil),     // 47: millrace.v1.Limits
-	(*workv1.JobIdentity)(nil),    // 48: millrace.work.v1.JobIdentity
-	(*millracev1.StepLimits)(nil), // 49: millrace.v1.StepLimits
-	(*workv1.Needs)(nil),          // 50: millrace.work.v1.Needs
-	(*millracev1.Range)(nil),      // 51: millrace.v1.Range
-	(millracev1.LeaseKind)(0),     // 52: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),         // 53: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),   // 54: millrace.v1.Counters
-	(*millracev1.Failure)(nil),    // 55: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),   // 56: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),           // 57: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),          // 58: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 59: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 60: millrace.work.v1.PostponedRetry
-	(millracev1.JobState)(0),      // 61: millrace.v1.JobState
-	(*workv1.Split)(nil),          // 62: millrace.work.v1.Split
-	(*millracev1.Note)(nil),       // 63: millrace.v1.Note
-	(millracev1.Format)(0),        // 64: millrace.v1.Format
-	(*millracev1.Column)(nil),     // 65: millrace.v1.Column
+	(*FailureAmended)(nil),        // 17: millrace.facts.v1.FailureAmended
+	(*RangeStarted)(nil),          // 18: millrace.facts.v1.RangeStarted
+	(*RangeCrashed)(nil),          // 19: millrace.facts.v1.RangeCrashed
+	(*LeaseLost)(nil),             // 20: millrace.facts.v1.LeaseLost
+	(*RangeSplit)(nil),            // 21: millrace.facts.v1.RangeSplit
+	(*OutputsPacked)(nil),         // 22: millrace.facts.v1.OutputsPacked
+	(*ResultRead)(nil),            // 23: millrace.facts.v1.ResultRead
+	(*DriverReplaced)(nil),        // 24: millrace.facts.v1.DriverReplaced
+	(*InputAppended)(nil),         // 25: millrace.facts.v1.InputAppended
+	(*Producer)(nil),              // 26: millrace.facts.v1.Producer
+	(*ResultsCommitted)(nil),      // 27: millrace.facts.v1.ResultsCommitted
+	(*CommittedOffsets)(nil),      // 28: millrace.facts.v1.CommittedOffsets
+	(*ResultsConfirmed)(nil),      // 29: millrace.facts.v1.ResultsConfirmed
+	(*JobEnded)(nil),              // 30: millrace.facts.v1.JobEnded
+	(*JobFailure)(nil),            // 31: millrace.facts.v1.JobFailure
+	(*JobRevised)(nil),            // 32: millrace.facts.v1.JobRevised
+	(*JobWarned)(nil),             // 33: millrace.facts.v1.JobWarned
+	(*JobReopened)(nil),           // 34: millrace.facts.v1.JobReopened
+	(*JobRevision)(nil),           // 35: millrace.facts.v1.JobRevision
+	(*JobRestarted)(nil),          // 36: millrace.facts.v1.JobRestarted
+	(*JobProgressDropped)(nil),    // 37: millrace.facts.v1.JobProgressDropped
+	(*DeadLettersDropped)(nil),    // 38: millrace.facts.v1.DeadLettersDropped
+	(*JobForgotten)(nil),          // 39: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),           // 40: millrace.facts.v1.KeysDropped
+	(*ResultHeld)(nil),            // 41: millrace.facts.v1.ResultHeld
+	(*HeldResultsDropped)(nil),    // 42: millrace.facts.v1.HeldResultsDropped
+	(*HasReadersSet)(nil),         // 43: millrace.facts.v1.HasReadersSet
+	(*ClockSkewSet)(nil),          // 44: millrace.facts.v1.ClockSkewSet
+	nil,                           // 45: millrace.facts.v1.GroupCordon.LabelsEntry
+	nil,                           // 46: millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	(*durationpb.Duration)(nil),   // 47: google.protobuf.Duration
+	(*millracev1.Limits)(nil),     // 48: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),    // 49: millrace.work.v1.JobIdentity
+	(*millracev1.StepLimits)(nil), // 50: millrace.v1.StepLimits
+	(*workv1.Needs)(nil),          // 51: millrace.work.v1.Needs
+	(*millracev1.Range)(nil),      // 52: millrace.v1.Range
+	(millracev1.LeaseKind)(0),     // 53: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),         // 54: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),   // 55: millrace.v1.Counters
+	(*millracev1.Failure)(nil),    // 56: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),   // 57: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),           // 58: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),          // 59: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 60: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 61: millrace.work.v1.PostponedRetry
+	(millracev1.JobState)(0),      // 62: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 63: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 64: millrace.v1.Note
+	(millracev1.Format)(0),        // 65: millrace.v1.Format
+	(*millracev1.Column)(nil),     // 66: millrace.v1.Column
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
-	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
-	2,  // 1: millrace.facts.v1.Fact.worker_joined:type_name -> millrace.facts.v1.WorkerJoined
-	3,  // 2: millrace.facts.v1.Fact.worker_forgotten:type_name -> millrace.facts.v1.WorkerForgotten
-	4,  // 3: millrace.facts.v1.Fact.cordon_set:type_name -> millrace.facts.v1.CordonSet
-	8,  // 4: millrace.facts.v1.Fact.job_added:type_name -> millrace.facts.v1.JobAdded
-	13, // 5: millrace.facts.v1.Fact.pause_set:type_name -> millrace.facts.v1.PauseSet
-	14, // 6: millrace.facts.v1.Fact.lease_high_water_set:type_name -> millrace.facts.v1.LeaseHighWaterSet
-	15, // 7: millrace.facts.v1.Fact.range_done:type_name -> millrace.facts.v1.RangeDone
-	16, // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
-	21, // 9: millrace.facts.v1.Fact.outputs_packed:type_name -> millrace.facts.v1.OutputsPacked
-	22, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
-	29, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
-	38, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
-	39, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
-	12, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
-	20, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	37, // 16: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
-	33, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
-	7,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
-	35, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	42, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
-	43, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
-	18, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
-	17, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
-	36, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
-	19, // 25: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
-	6,  // 26: millrace.facts.v1.Fact.liveness_set:type_name -> millrace.facts.v1.LivenessSet
-	23, // 27: millrace.facts.v1.Fact.driver_replaced:type_name -> millrace.facts.v1.DriverReplaced
-	24, // 28: millrace.facts.v1.Fact.input_appended:type_name -> millrace.facts.v1.InputAppended
-	26, // 29: millrace.facts.v1.Fact.results_committed:type_name -> millrace.facts.v1.ResultsCommitted
-	28, // 30: millrace.facts.v1.Fact.results_confirmed:type_name -> millrace.facts.v1.ResultsConfirmed
-	31, // 31: millrace.facts.v1.Fact.job_revised:type_name -> millrace.facts.v1.JobRevised
-	32, // 32: millrace.facts.v1.Fact.job_warned:type_name -> millrace.facts.v1.JobWarned
-	40, // 33: millrace.facts.v1.Fact.result_held:type_name -> millrace.facts.v1.ResultHeld
-	41, // 34: millrace.facts.v1.Fact.held_results_dropped:type_name -> millrace.facts.v1.HeldResultsDropped
-	5,  // 35: millrace.facts.v1.CordonSet.groups:type_name -> millrace.facts.v1.GroupCordon
-	44, // 36: millrace.facts.v1.GroupCordon.labels:type_name -> millrace.facts.v1.GroupCordon.LabelsEntry
-	9,  // 37: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
-	46, // 38: millrace.facts.v1.JobSettings.start_after:type_name -> google.protobuf.Duration
-	47, // 39: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
-	10, // 40: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
-	46, // 41: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
-	45, // 42: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	11, // 43: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
-	48, // 44: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
-	47, // 45: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
-	49, // 46: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
-	49, // 47: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	50, // 48: millrace.facts.v1.JobSettings.planned_step_needs:type_name -> millrace.work.v1.Needs
-	46, // 49: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
-	51, // 50: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
-	52, // 51: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	51, // 52: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	53, // 53: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	54, // 54: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	46, // 55: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	55, // 56: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
-	53, // 57: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
-	56, // 58: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
-	57, // 59: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	29, // 60: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
-	58, // 61: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	51, // 62: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	59, // 63: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	55, // 64: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	60, // 65: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	51, // 66: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	58, // 67: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	52, // 68: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	51, // 69: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	51, // 70: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	51, // 71: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
-	51, // 72: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	25, // 73: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
-	53, // 74: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
-	53, // 75: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
-	27, // 76: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
-	58, // 77: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
-	61, // 78: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	30, // 79: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
-	56, // 80: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
-	59, // 81: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
-	55, // 82: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
-	52, // 83: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
-	51, // 84: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
-	62, // 85: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
-	63, // 86: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
-	34, // 87: millrace.facts.v1.JobRevised.revision:type_name -> millrace.facts.v1.JobRevision
-	63, // 88: millrace.facts.v1.JobWarned.warning:type_name -> millrace.v1.Note
-	34, // 89: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
-	9,  // 90: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
-	50, // 91: millrace.facts.v1.JobRevision.step_needs:type_name -> millrace.work.v1.Needs
-	55, // 92: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	56, // 93: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
-	64, // 94: millrace.facts.v1.ResultHeld.format:type_name -> millrace.v1.Format
-	65, // 95: millrace.facts.v1.ResultHeld.columns:type_name -> millrace.v1.Column
-	96, // [96:96] is the sub-list for method output_type
-	96, // [96:96] is the sub-list for method input_type
-	96, // [96:96] is the sub-list for extension type_name
-	96, // [96:96] is the sub-list for extension extendee
-	0,  // [0:96] is the sub-list for field type_name
+	1,   // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
+	2,   // 1: millrace.facts.v1.Fact.worker_joined:type_name -> millrace.facts.v1.WorkerJoined
+	3,   // 2: millrace.facts.v1.Fact.worker_forgotten:type_name -> millrace.facts.v1.WorkerForgotten
+	4,   // 3: millrace.facts.v1.Fact.cordon_set:type_name -> millrace.facts.v1.CordonSet
+	8,   // 4: millrace.facts.v1.Fact.job_added:type_name -> millrace.facts.v1.JobAdded
+	13,  // 5: millrace.facts.v1.Fact.pause_set:type_name -> millrace.facts.v1.PauseSet
+	14,  // 6: millrace.facts.v1.Fact.lease_high_water_set:type_name -> millrace.facts.v1.LeaseHighWaterSet
+	15,  // 7: millrace.facts.v1.Fact.range_done:type_name -> millrace.facts.v1.RangeDone
+	16,  // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
+	17,  // 9: millrace.facts.v1.Fact.failure_amended:type_name -> millrace.facts.v1.FailureAmended
+	22,  // 10: millrace.facts.v1.Fact.outputs_packed:type_name -> millrace.facts.v1.OutputsPacked
+	23,  // 11: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
+	30,  // 12: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
+	39,  // 13: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
+	40,  // 14: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
+	12,  // 15: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
+	21,  // 16: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
+	38,  // 17: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
+	34,  // 18: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
+	7,   // 19: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
+	36,  // 20: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
+	43,  // 21: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
+	44,  // 22: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
+	19,  // 23: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
+	18,  // 24: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
+	37,  // 25: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
+	20,  // 26: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
+	6,   // 27: millrace.facts.v1.Fact.liveness_set:type_name -> millrace.facts.v1.LivenessSet
+	24,  // 28: millrace.facts.v1.Fact.driver_replaced:type_name -> millrace.facts.v1.DriverReplaced
+	25,  // 29: millrace.facts.v1.Fact.input_appended:type_name -> millrace.facts.v1.InputAppended
+	27,  // 30: millrace.facts.v1.Fact.results_committed:type_name -> millrace.facts.v1.ResultsCommitted
+	29,  // 31: millrace.facts.v1.Fact.results_confirmed:type_name -> millrace.facts.v1.ResultsConfirmed
+	32,  // 32: millrace.facts.v1.Fact.job_revised:type_name -> millrace.facts.v1.JobRevised
+	33,  // 33: millrace.facts.v1.Fact.job_warned:type_name -> millrace.facts.v1.JobWarned
+	41,  // 34: millrace.facts.v1.Fact.result_held:type_name -> millrace.facts.v1.ResultHeld
+	42,  // 35: millrace.facts.v1.Fact.held_results_dropped:type_name -> millrace.facts.v1.HeldResultsDropped
+	5,   // 36: millrace.facts.v1.CordonSet.groups:type_name -> millrace.facts.v1.GroupCordon
+	45,  // 37: millrace.facts.v1.GroupCordon.labels:type_name -> millrace.facts.v1.GroupCordon.LabelsEntry
+	9,   // 38: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
+	47,  // 39: millrace.facts.v1.JobSettings.start_after:type_name -> google.protobuf.Duration
+	48,  // 40: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
+	10,  // 41: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
+	47,  // 42: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
+	46,  // 43: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	11,  // 44: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
+	49,  // 45: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
+	48,  // 46: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
+	50,  // 47: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
+	50,  // 48: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
+	51,  // 49: millrace.facts.v1.JobSettings.planned_step_needs:type_name -> millrace.work.v1.Needs
+	47,  // 50: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
+	52,  // 51: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
+	53,  // 52: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	52,  // 53: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	54,  // 54: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	55,  // 55: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	47,  // 56: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	56,  // 57: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
+	54,  // 58: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
+	57,  // 59: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
+	58,  // 60: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	30,  // 61: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
+	59,  // 62: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	52,  // 63: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	60,  // 64: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	56,  // 65: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	61,  // 66: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	53,  // 67: millrace.facts.v1.RangeFailed.kind:type_name -> millrace.v1.LeaseKind
+	52,  // 68: millrace.facts.v1.FailureAmended.range:type_name -> millrace.v1.Range
+	56,  // 69: millrace.facts.v1.FailureAmended.detail:type_name -> millrace.v1.Failure
+	52,  // 70: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	59,  // 71: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	53,  // 72: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	52,  // 73: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	52,  // 74: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	56,  // 75: millrace.facts.v1.RangeSplit.detail:type_name -> millrace.v1.Failure
+	52,  // 76: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
+	52,  // 77: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	26,  // 78: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
+	54,  // 79: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
+	54,  // 80: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
+	28,  // 81: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	59,  // 82: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
+	62,  // 83: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	31,  // 84: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
+	57,  // 85: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
+	60,  // 86: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
+	56,  // 87: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
+	53,  // 88: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
+	52,  // 89: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
+	63,  // 90: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
+	64,  // 91: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
+	35,  // 92: millrace.facts.v1.JobRevised.revision:type_name -> millrace.facts.v1.JobRevision
+	64,  // 93: millrace.facts.v1.JobWarned.warning:type_name -> millrace.v1.Note
+	35,  // 94: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
+	9,   // 95: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
+	51,  // 96: millrace.facts.v1.JobRevision.step_needs:type_name -> millrace.work.v1.Needs
+	56,  // 97: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	57,  // 98: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
+	65,  // 99: millrace.facts.v1.ResultHeld.format:type_name -> millrace.v1.Format
+	66,  // 100: millrace.facts.v1.ResultHeld.columns:type_name -> millrace.v1.Column
+	101, // [101:101] is the sub-list for method output_type
+	101, // [101:101] is the sub-list for method input_type
+	101, // [101:101] is the sub-list for extension type_name
+	101, // [101:101] is the sub-list for extension extendee
+	0,   // [0:101] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -4424,6 +4665,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_LeaseHighWaterSet)(nil),
 		(*Fact_RangeDone)(nil),
 		(*Fact_RangeFailed)(nil),
+		(*Fact_FailureAmended)(nil),
 		(*Fact_OutputsPacked)(nil),
 		(*Fact_ResultRead)(nil),
 		(*Fact_JobEnded)(nil),
@@ -4457,7 +4699,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   46,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

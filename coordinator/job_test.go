@@ -331,7 +331,7 @@ func TestJobKey_OnlyGeneratedKeyIsTemporary(t *testing.T) {
 		w.submitReadOnce("chosen")
 		got, err := runOnEventLoopInAnyRole(w.ctx, w.c, func(o *eventLoop) [2]bool {
 			keys := o.leader.ledger.State().SubmissionKeys
-			return [2]bool{keys[0].IsClientGenerated, keys[1].IsClientGenerated}
+			return [2]bool{keys[1].IsClientGenerated, keys[2].IsClientGenerated}
 		})
 		if err != nil || got != [2]bool{true, false} {
 			t.Errorf("got %v, %v, want only the first key temporary", got, err)

@@ -184,6 +184,7 @@ func (l *Ledger) forgetJob(job *state.Job) {
 	delete(l.bottlenecksByJob, job.ID)
 	l.dropJobHistory(job.ID)
 	l.logFact(&facts.JobForgotten{At: int64(l.now), Job: uint64(job.ID)})
+	l.forgottenKeys.add(l.state.SubmissionKeys[job.ID])
 	l.emitWhenDurable(AnnounceJobForgotten{job.ID})
 }
 

@@ -205,6 +205,7 @@ func (l *Ledger) requeueJob(job *job) {
 	if hasWork && job.queue == nil {
 		l.enqueueJob(job, job.workerGroupForScheduling(first))
 	}
+	setMembership(l.atypicalJobs, job, hasWork && job.isAtypical())
 	l.recordJobWaitReason(job)
 	for _, stage := range job.openStages {
 		l.releaseSurplusClaims(stage)

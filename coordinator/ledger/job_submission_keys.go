@@ -2,6 +2,8 @@ package ledger
 
 import (
 	"cmp"
+	"container/heap"
+	"maps"
 	"slices"
 	"time"
 
@@ -13,31 +15,85 @@ import (
 // A client can attach a key to a submission to make it idempotent. The key outlives its job, so that a repeated
 // submission doesn't run the job again even after the job has been forgotten. Such keys are dropped when their own
 // retention has passed, or when there are more than MaxSubmissionKeys of them.
+//
+// A busy service leaves hundreds of thousands of keys, so the ledger never searches them. It keeps the keys of forgotten
+// jobs in queues, in order of age, and drops keys only from the front of a queue.
 
-// keyExpiryInterval is the shortest interval between searches for expired keys.
-const keyExpiryInterval = time.Minute
+const (
+	// keyExpiryInterval is how long the ledger lets expired keys accumulate, so that one fact drops many.
+	keyExpiryInterval = time.Minute
+	// maxKeysDroppedAtOnce keeps a step short when many keys are due.
+	maxKeysDroppedAtOnce = 1000
+)
 
-// expireSubmissionKeys drops the expired submission keys, and returns the time of the next check.
-func (l *Ledger) expireSubmissionKeys() (next model.Time) {
-	var expired []*state.SubmissionKey
-	next = model.Never
-	for _, k := range l.state.SubmissionKeys {
-		if due := l.keyExpiresAt(k); due <= l.now {
-			expired = append(expired, k)
-		} else {
-			next = min(next, max(due, l.now.Add(keyExpiryInterval)))
-		}
-	}
-	l.dropSubmissionKeys(expired)
-	return next
+// forgottenKeyIndex orders the keys of forgotten jobs by age. It is derived from the state.
+type forgottenKeyIndex struct {
+	queues   map[keyQueueID][]*state.SubmissionKey // none is empty; each is sorted by compareKeyAges
+	keyCount int
 }
 
-// keyExpiresAt returns when a key expires. Its retention begins only when its job is forgotten.
-func (l *Ledger) keyExpiresAt(k *state.SubmissionKey) model.Time {
+// keyQueueID identifies a queue of keys, which all have the same owner and the same retention.
+type keyQueueID struct {
+	user        string
+	isTemporary bool
+}
+
+func newForgottenKeyIndex(s *state.State) forgottenKeyIndex {
+	index := forgottenKeyIndex{queues: map[keyQueueID][]*state.SubmissionKey{}}
+	for _, key := range slices.SortedFunc(maps.Values(s.SubmissionKeys), compareKeyAges) {
+		index.add(key)
+	}
+	return index
+}
+
+// compareKeyAges puts the key first whose job was forgotten first.
+func compareKeyAges(a, b *state.SubmissionKey) int {
+	return cmp.Or(cmp.Compare(a.JobForgottenAt, b.JobForgottenAt), cmp.Compare(a.Job, b.Job))
+}
+
+// add adds a key, unless it is nil or its job has not been forgotten.
+func (x *forgottenKeyIndex) add(key *state.SubmissionKey) {
+	if key == nil || key.JobForgottenAt == 0 {
+		return
+	}
+	id := keyQueueID{user: key.User, isTemporary: key.IsClientGenerated}
+	i, _ := slices.BinarySearchFunc(x.queues[id], key, compareKeyAges) // nearly always the end
+	x.queues[id] = slices.Insert(x.queues[id], i, key)
+	x.keyCount++
+}
+
+func (x *forgottenKeyIndex) oldest(id keyQueueID) *state.SubmissionKey { return x.queues[id][0] }
+
+func (x *forgottenKeyIndex) removeOldest(id keyQueueID) {
+	queue := x.queues[id]
+	queue[0] = nil
+	x.queues[id] = queue[1:]
+	if len(queue) == 1 {
+		delete(x.queues, id)
+	}
+	x.keyCount--
+}
+
+// expireSubmissionKeys drops the expired submission keys, and returns the time of the next check.
+func (l *Ledger) expireSubmissionKeys() model.Time {
+	expiresFirst := func(a, b keyQueueID) bool {
+		keyA, keyB := l.forgottenKeys.oldest(a), l.forgottenKeys.oldest(b)
+		return cmp.Or(cmp.Compare(l.keyExpiresAt(keyA), l.keyExpiresAt(keyB)), compareKeyAges(keyA, keyB)) < 0
+	}
+	next := l.dropSubmissionKeys(expiresFirst, func(key *state.SubmissionKey) bool { return l.keyExpiresAt(key) <= l.now })
+
 	switch {
-	case k.JobForgottenAt == 0:
+	case next == nil:
 		return model.Never
-	case k.IsClientGenerated:
+	case l.keyExpiresAt(next) <= l.now:
+		return l.now.Add(minJobScanInterval)
+	}
+	return max(l.keyExpiresAt(next), l.now.Add(keyExpiryInterval))
+}
+
+// keyExpiresAt returns when the key of a forgotten job expires.
+func (l *Ledger) keyExpiresAt(k *state.SubmissionKey) model.Time {
+	if k.IsClientGenerated {
 		return k.JobForgottenAt.Add(l.cfg.TemporaryKeyRetention)
 	}
 	return k.JobForgottenAt.Add(l.cfg.SubmissionKeyRetention)
@@ -47,55 +103,48 @@ func (l *Ledger) keyExpiresAt(k *state.SubmissionKey) model.Time {
 // temporary keys first. It then drops the oldest keys of the user with the most keys, so that one user can't push out
 // another user's keys.
 func (l *Ledger) pruneSubmissionKeys() {
-	// Each known job has at most one key, so this difference is a quick lower bound on the keys of forgotten jobs.
-	if len(l.state.SubmissionKeys)-len(l.state.Jobs) <= l.cfg.MaxSubmissionKeys {
+	index := &l.forgottenKeys
+	if index.keyCount <= l.cfg.MaxSubmissionKeys {
 		return
 	}
 
-	type rankedKey struct {
-		key           *state.SubmissionKey
-		newerKeyCount int // how many newer keys of the same kind the user has
+	losesKeyFirst := func(a, b keyQueueID) bool {
+		if a.isTemporary != b.isTemporary {
+			return a.isTemporary
+		}
+		return cmp.Or(cmp.Compare(len(index.queues[b]), len(index.queues[a])), compareKeyAges(index.oldest(a), index.oldest(b))) < 0
 	}
-	var temporary, userChosen []rankedKey
-	temporaryCountByUser := map[string]int{}
-	chosenCountByUser := map[string]int{}
-	for _, k := range slices.Backward(l.state.SubmissionKeys) {
-		switch {
-		case k.JobForgottenAt == 0:
-			continue
-		case k.IsClientGenerated:
-			temporary = append(temporary, rankedKey{key: k, newerKeyCount: temporaryCountByUser[k.User]})
-			temporaryCountByUser[k.User]++
-		default:
-			userChosen = append(userChosen, rankedKey{key: k, newerKeyCount: chosenCountByUser[k.User]})
-			chosenCountByUser[k.User]++
+	keepCount := l.cfg.MaxSubmissionKeys - l.cfg.MaxSubmissionKeys/pruneHeadroomDivisor
+	l.dropSubmissionKeys(losesKeyFirst, func(*state.SubmissionKey) bool { return index.keyCount > keepCount })
+}
+
+// dropSubmissionKeys repeatedly drops the oldest key of the queue that comes first in the given order, until shouldDrop
+// returns false or maxKeysDroppedAtOnce is reached. It returns the key at which it has stopped, or nil if none is left.
+func (l *Ledger) dropSubmissionKeys(less func(a, b keyQueueID) bool, shouldDrop func(*state.SubmissionKey) bool) (next *state.SubmissionKey) {
+	index := &l.forgottenKeys
+	order := &sliceHeap[keyQueueID]{items: slices.Collect(maps.Keys(index.queues)), less: less}
+	heap.Init(order)
+
+	dropped := &facts.KeysDropped{}
+	for order.Len() > 0 {
+		id := heap.Pop(order).(keyQueueID)
+		key := index.oldest(id)
+		l.visitCount++
+		if len(dropped.Jobs) == maxKeysDroppedAtOnce || !shouldDrop(key) {
+			next = key
+			break
+		}
+
+		dropped.Jobs = append(dropped.Jobs, uint64(key.Job))
+		index.removeOldest(id)
+		if len(index.queues[id]) > 0 {
+			heap.Push(order, id)
 		}
 	}
 
-	// Put the keys to keep first: every user's newest key, then every user's second newest, and so on.
-	staysLonger := func(a, b rankedKey) int {
-		return cmp.Or(cmp.Compare(a.newerKeyCount, b.newerKeyCount), cmp.Compare(b.key.Job, a.key.Job))
+	if len(dropped.Jobs) > 0 {
+		slices.Sort(dropped.Jobs)
+		l.logFact(dropped)
 	}
-	slices.SortFunc(userChosen, staysLonger)
-	slices.SortFunc(temporary, staysLonger)
-
-	ranked := append(userChosen, temporary...)
-	keepCount := l.cfg.MaxSubmissionKeys - l.cfg.MaxSubmissionKeys/pruneHeadroomDivisor
-	var excess []*state.SubmissionKey
-	for _, r := range ranked[keepCount:] {
-		excess = append(excess, r.key)
-	}
-	l.dropSubmissionKeys(excess)
-}
-
-func (l *Ledger) dropSubmissionKeys(keys []*state.SubmissionKey) {
-	if len(keys) == 0 {
-		return
-	}
-	dropped := &facts.KeysDropped{}
-	for _, k := range keys {
-		dropped.Jobs = append(dropped.Jobs, uint64(k.Job))
-	}
-	slices.Sort(dropped.Jobs)
-	l.logFact(dropped)
+	return next
 }

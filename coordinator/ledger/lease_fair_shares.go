@@ -3,14 +3,12 @@ package ledger
 import (
 	"cmp"
 	"container/heap"
-	"iter"
 	"maps"
 	"math"
 	"slices"
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
@@ -24,7 +22,7 @@ import (
 //
 // A job is queued while it has a batch to lease. To avoid scanning all jobs for every free slot, they are kept in a
 // hierarchy: a user has one fairShare for each priority, and a share has one jobQueue for each group of workers that
-// its jobs require. queuedJobsForWorker merges the queues of the groups that a worker belongs to.
+// its jobs require. lease_queue_order.go merges the queues of the groups that a worker belongs to.
 
 // user is the owner of one or more live jobs.
 type user struct {
@@ -120,37 +118,6 @@ func (l *Ledger) isServedBefore(a, b *job) bool {
 	return cmp.Or(byRecentUse, cmp.Compare(a.user.firstJobID, b.user.firstJobID)) < 0
 }
 
-// queuedJobsForWorker yields the queued jobs that a worker can serve, in the order defined by isServedBefore. The
-// caller must stop iterating after it grants a lease.
-func (l *Ledger) queuedJobsForWorker(worker *workers.Worker) iter.Seq[*job] {
-	return func(yield func(*job) bool) {
-		// Merge the queues without modifying them. Each queue is a binary heap, so the next job is always the root of a
-		// queue or a child of a job that has been yielded. The frontier contains exactly those jobs.
-		frontier := &l.jobOrderScratchHeap
-		for _, group := range l.loadsByWorker[worker].workerGroups {
-			for _, queue := range group.jobQueues {
-				if !queue.fairShare.user.isAtQuota() {
-					heap.Push(frontier, queue.items[0])
-				}
-			}
-		}
-
-		for frontier.Len() > 0 {
-			if !yield(frontier.items[0]) {
-				break
-			}
-			job := heap.Pop(frontier).(*job)
-			left, right := 2*job.queueIndex+1, 2*job.queueIndex+2
-			for child := left; child <= right && child < job.queue.Len(); child++ {
-				heap.Push(frontier, job.queue.items[child])
-			}
-		}
-
-		clear(frontier.items)
-		frontier.items = frontier.items[:0]
-	}
-}
-
 // hasSuitableWorker reports whether the share has a queued job for which a suitable worker exists.
 func (s *fairShare) hasSuitableWorker() bool {
 	return slices.ContainsFunc(s.queues, func(q *jobQueue) bool { return len(q.group.members) > 0 })
@@ -229,13 +196,19 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 		jobs := sliceHeap[*job]{less: l.jobOrderScratchHeap.less, onMove: func(job *job, i int) { job.queueIndex = i }}
 		queued.queue = &jobQueue{sliceHeap: jobs, fairShare: share, group: group}
 		share.queues = append(share.queues, queued.queue)
-		group.jobQueues = append(group.jobQueues, queued.queue)
+		group.jobQueues = slices.Insert(group.jobQueues, group.firstQueueIndex(share.priority), queued.queue)
 	}
 
 	queued.queue.maxVirtualTime = max(queued.queue.maxVirtualTime, queued.virtualTime)
 	queued.queueIndex = queued.queue.Len()
 	heap.Push(queued.queue, queued)
 	l.needsOfferToAllWorkers = true
+}
+
+// firstQueueIndex returns the index of the group's first queue whose priority is at most the given one.
+func (g *workerGroup) firstQueueIndex(priority int32) int {
+	i, _ := slices.BinarySearchFunc(g.jobQueues, priority, func(q *jobQueue, p int32) int { return cmp.Compare(p, q.fairShare.priority) })
+	return i
 }
 
 // dequeueJob removes a job from its queue, and discards the queue if it is then empty.

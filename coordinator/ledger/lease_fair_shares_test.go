@@ -34,7 +34,8 @@ func TestFairShare_OffersWorkerToRunnableJobsInOrder(t *testing.T) {
 	slices.SortStableFunc(want, func(a, b *job) int {
 		return cmp.Or(cmp.Compare(b.Settings.Priority, a.Settings.Priority), cmp.Compare(a.virtualTime, b.virtualTime))
 	})
-	if got := slices.Collect(l.queuedJobsForWorker(l.fleet.Get("w"))); !slices.Equal(got, want) {
+	skipNone := func(*job, *workers.Worker) refusalScope { return refusedJob }
+	if got := slices.Collect(l.queuedJobsForWorker(l.fleet.Get("w"), skipNone)); !slices.Equal(got, want) {
 		t.Errorf("the worker is offered %d jobs, want %d, or their order differs", len(got), len(want))
 	}
 

@@ -10,7 +10,8 @@ import (
 //
 //  1. grantLeases visits the workers that can accept a lease.
 //  2. tryGrantLease offers such a worker to the jobs in fair-share order, until one has a batch for it. A job whose
-//     batch doesn't fit yet may claim the worker (worker_reservation.go).
+//     batch doesn't fit yet may claim the worker (worker_reservation.go), and the jobs with the same needs behind it are
+//     skipped (lease_queue_order.go).
 //  3. offerWorkerToStage prefers an existing batch, such as a retry, and otherwise cuts a new one.
 //  4. grantBatch (lease_issue.go) creates the lease and emits the Grant order.
 //

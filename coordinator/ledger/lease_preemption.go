@@ -32,6 +32,10 @@ const preemptionPriorityGap = 100
 // maxPreemptionsPerStep keeps a step short while an urgent job takes over a large fleet.
 const maxPreemptionsPerStep = 16
 
+// maxPreemptorsPerQueue limits the jobs at the front of a queue for which leases may be preempted. The jobs of a queue
+// have the same needs, so if there is no room to be made for these, a search of the others would rarely find any.
+const maxPreemptorsPerQueue = 16
+
 // preemption is a set of leases on one worker whose slots would let a waiting batch start.
 type preemption struct {
 	batch   *batch
@@ -134,7 +138,8 @@ func (l *Ledger) planPreemptionOnWorker(worker *workers.Worker, share *fairShare
 		if q.group.checkRequirements(worker).Kind != placement.OK {
 			continue
 		}
-		for _, job := range q.items {
+		for _, job := range q.items[:min(q.Len(), maxPreemptorsPerQueue)] {
+			l.visitCount++
 			for _, stage := range job.openStages {
 				batch := l.peekNextBatch(stage)
 				if batch == nil || !l.needsOnlyFreeSlots(batch, worker) || l.isPreemptingToPlanFutile(stage, worker, candidates) {

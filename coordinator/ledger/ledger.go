@@ -51,6 +51,8 @@ type Ledger struct {
 	workerGroupsByKey        map[string]*workerGroup
 	fairSharesWithQueuedJobs []*fairShare         // shares with queued jobs
 	jobOrderScratchHeap      sliceHeap[*job]      // scratch space for queuedJobsForWorker
+	atypicalJobs             map[*job]bool        // the queued jobs for which isAtypical is true
+	visitCount               int                  // how many jobs and keys the searches have examined; tests bound it
 	jobsWithFailedAttempts   map[model.JobID]bool // the live jobs that have had a failure; see fail_blame.go
 	leasesByFence            map[model.Fence]*lease
 	slotSharingStages        []*stage // the stages whose leases share their slots with slot sharers
@@ -67,6 +69,8 @@ type Ledger struct {
 
 	// storeFullUntil is the time up to which the store counts as full; see evictJobsPastRetention.
 	storeFullUntil model.Time
+
+	forgottenKeys forgottenKeyIndex
 
 	timers           timerHeap
 	nextJobExpiryAt  model.Time // the time of the next forgetExpiredJobs
@@ -118,11 +122,13 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 		leasesByFence:               map[model.Fence]*lease{},
 		bottlenecksByJob:            map[model.JobID]bottleneck.Findings{},
 		workerGroupsByKey:           map[string]*workerGroup{},
+		atypicalJobs:                map[*job]bool{},
 		jobsWithFailedAttempts:      map[model.JobID]bool{},
 		jobMemory:                   newJobMemoryUsage(0),
 		readerCountByJob:            map[model.JobID]int{},
 		queueSpillsInProgress:       map[model.Range]int{},
 	}
+	l.forgottenKeys = newForgottenKeyIndex(s)
 	l.timers.less = timer.firesBefore
 	l.jobOrderScratchHeap.less = l.isServedBefore
 

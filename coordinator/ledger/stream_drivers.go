@@ -111,7 +111,18 @@ func (l *Ledger) canRunDriverOn(batch *batch, worker *workers.Worker) bool {
 // batchOutrankingDriver returns another job's batch that takes precedence over a stream for the stream's freed
 // slots, or nil. It may cut a new batch for that job.
 func (l *Ledger) batchOutrankingDriver(stream *job, worker *workers.Worker) *batch {
-	for job := range l.queuedJobsForWorker(worker) {
+	scopeOf := func(job *job, worker *workers.Worker) refusalScope {
+		switch {
+		case l.atypicalJobs[job]:
+			return refusedJob
+		case l.outranksStreamDriver(job, stream):
+			return l.scopeOfRefusal(job, worker)
+		case job.leaseCount > 0: // the jobs behind it may have waited longer
+			return refusedJob
+		}
+		return refusedGroup
+	}
+	for job := range l.queuedJobsForWorker(worker, scopeOf) {
 		if l.outranksStreamDriver(job, stream) {
 			if batch, _ := l.offerWorkerToStage(job.firstSchedulableStage(), worker); batch != nil {
 				return batch

@@ -179,7 +179,13 @@ func (l *Ledger) jobsInFairShareOrder(worker *workers.Worker) iter.Seq[*job] {
 			return true
 		}
 
-		for job := range l.queuedJobsForWorker(worker) {
+		scopeOf := func(job *job, worker *workers.Worker) refusalScope {
+			if slices.Contains(deferred, job) { // it has not been offered the worker yet
+				return refusedJob
+			}
+			return l.scopeOfRefusal(job, worker)
+		}
+		for job := range l.queuedJobsForWorker(worker, scopeOf) {
 			if !yieldStreamsBefore(job) {
 				return
 			}

@@ -35,7 +35,8 @@ type workerGroup struct {
 	// member.
 	isForPlanningWorker bool
 	members             []*workers.Worker // in no order
-	jobQueues           []*jobQueue       // the group's non-empty job queues, in no order
+	jobQueues           []*jobQueue       // the group's non-empty job queues, the highest priority first
+	mergedQueueCount    int               // scratch space for queuedJobsForWorker
 	stageRefCount       int               // how many stages use the group
 	hadMember           bool
 	// hadCPUMember is true once a worker without GPUs has joined.
@@ -270,6 +271,15 @@ func (s freeWorkerSearch) findWorker(batch *batch) *workers.Worker {
 		}
 	}
 	return nil
+}
+
+// setMembership adds x to the set, or removes it.
+func setMembership[T comparable](set map[T]bool, x T, isMember bool) {
+	if isMember {
+		set[x] = true
+	} else {
+		delete(set, x)
+	}
 }
 
 // removeElement removes x from the list, in place.

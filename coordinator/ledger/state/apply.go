@@ -229,12 +229,10 @@ func (s *State) applyJobAdded(f *facts.JobAdded) error {
 	s.jobsByID[job.ID] = job
 
 	if f.Key != "" {
-		key := &SubmissionKey{
+		s.addSubmissionKey(&SubmissionKey{
 			Name: f.Key, User: job.Settings.User, Job: job.ID, IsClientGenerated: f.IsTemporaryKey,
 			RequestID: f.Settings.RequestId, RequestHash: f.Settings.RequestHash,
-		}
-		s.SubmissionKeys = append(s.SubmissionKeys, key)
-		s.submissionKeysByID[submissionKeyID{key.User, key.Name}] = key
+		})
 	}
 	return nil
 }
@@ -261,11 +259,10 @@ func (s *State) applyJobForgotten(job *Job, at model.Time) error {
 }
 
 func (s *State) applySubmissionKeysDropped(f *facts.KeysDropped) {
-	s.SubmissionKeys = slices.DeleteFunc(s.SubmissionKeys, func(k *SubmissionKey) bool {
-		_, dropped := slices.BinarySearch(f.Jobs, uint64(k.Job))
-		if dropped {
+	for _, id := range f.Jobs {
+		if k := s.SubmissionKeys[model.JobID(id)]; k != nil {
+			delete(s.SubmissionKeys, k.Job)
 			delete(s.submissionKeysByID, submissionKeyID{k.User, k.Name})
 		}
-		return dropped
-	})
+	}
 }

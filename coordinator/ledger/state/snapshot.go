@@ -1,6 +1,8 @@
 package state
 
 import (
+	"cmp"
+	"maps"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
@@ -28,7 +30,7 @@ func (s *State) CaptureSnapshot() (encode func() []byte) {
 		LastJobId:           uint64(s.LastJobID),
 		JobIdRanges:         mapSlice(s.JobIDRanges, JobIDRange.toProto),
 		Jobs:                mapSlice(s.Jobs, (*Job).toProto),
-		Keys:                mapSlice(s.SubmissionKeys, (*SubmissionKey).toProto),
+		Keys:                mapSlice(slices.Collect(maps.Values(s.SubmissionKeys)), (*SubmissionKey).toProto),
 		CordonedWorkers:     convertStrings[string](s.CordonedWorkers),
 		GroupCordons:        slices.Clone(s.GroupCordons),
 		Workers:             convertStrings[string](s.KnownWorkers),
@@ -43,7 +45,10 @@ func (s *State) CaptureSnapshot() (encode func() []byte) {
 
 		CommittedOffsets: slices.Clone(s.LastCommits),
 	}
-	return func() []byte { return model.MustMarshal(m) }
+	return func() []byte {
+		slices.SortFunc(m.Keys, func(a, b *facts.SubmissionKey) int { return cmp.Compare(a.Job, b.Job) })
+		return model.MustMarshal(m)
+	}
 }
 
 func (r JobIDRange) toProto() *facts.JobIDRange {

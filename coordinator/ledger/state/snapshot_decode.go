@@ -25,7 +25,6 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	s.JobIDRanges = mapSlice(m.JobIdRanges, jobIDRangeFromProto)
 	s.LeaderTerms = mapSlice(m.LeaderTerms, termStartFromProto)
 	s.Jobs = mapSlice(m.Jobs, d.decodeJob)
-	s.SubmissionKeys = mapSlice(m.Keys, submissionKeyFromProto)
 	s.CordonedWorkers = convertStrings[model.WorkerID](m.CordonedWorkers)
 	s.GroupCordons = m.GroupCordons
 	s.KnownWorkers = convertStrings[model.WorkerID](m.Workers)
@@ -42,8 +41,8 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	for _, job := range s.Jobs {
 		s.jobsByID[job.ID] = job
 	}
-	for _, k := range s.SubmissionKeys {
-		s.submissionKeysByID[submissionKeyID{k.User, k.Name}] = k
+	for _, k := range m.Keys {
+		s.addSubmissionKey(submissionKeyFromProto(k))
 	}
 	return s, nil
 }

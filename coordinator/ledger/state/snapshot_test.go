@@ -68,6 +68,12 @@ func fillRandomly(t *testing.T, r *rand.Rand, v reflect.Value) {
 		v.Set(reflect.MakeSlice(v.Type(), 2, 2))
 		fillRandomly(t, r, v.Index(0))
 		fillRandomly(t, r, v.Index(1))
+	case reflect.Map: // by job
+		for range 2 {
+			element := reflect.New(v.Type().Elem()).Elem()
+			fillRandomly(t, r, element)
+			v.SetMapIndex(element.Elem().FieldByName("Job"), element)
+		}
 	case reflect.Pointer:
 		v.Set(reflect.New(v.Type().Elem()))
 		if m, is := v.Interface().(proto.Message); is {
@@ -135,7 +141,11 @@ func compareSnapshotFields(t *testing.T, path string, got, want reflect.Value) {
 		for i := range want.Len() {
 			compareSnapshotFields(t, fmt.Sprintf("%s[%d]", path, i), got.Index(i), want.Index(i))
 		}
-	case want.Kind() == reflect.Slice || !got.Equal(want):
+	case want.Kind() == reflect.Map && got.Len() == want.Len():
+		for key, element := range want.Seq2() {
+			compareSnapshotFields(t, fmt.Sprintf("%s[%v]", path, key), got.MapIndex(key), element)
+		}
+	case want.Kind() == reflect.Slice || want.Kind() == reflect.Map || !got.Equal(want):
 		t.Errorf("%s: got %v, want %v", path, got, want)
 	}
 }

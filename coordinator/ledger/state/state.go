@@ -19,12 +19,13 @@ import (
 // State is the result of all facts so far. A snapshot stores every exported field of State and of the types within
 // it: see snapshot.go and snapshot_decode.go.
 type State struct {
-	FactCount      uint64      // the number of facts applied
-	LeaderTerms    []TermStart // the latest terms, ascending
-	LastJobID      model.JobID
-	JobIDRanges    []JobIDRange     // ascending; the jobs before the first range have no salt
-	Jobs           []*Job           // sorted by ID
-	SubmissionKeys []*SubmissionKey // submission keys, sorted by job
+	FactCount   uint64      // the number of facts applied
+	LeaderTerms []TermStart // the latest terms, ascending
+	LastJobID   model.JobID
+	JobIDRanges []JobIDRange // ascending; the jobs before the first range have no salt
+	Jobs        []*Job       // sorted by ID
+	// SubmissionKeys holds the key of each job that was submitted with one. The job may have been forgotten.
+	SubmissionKeys map[model.JobID]*SubmissionKey
 	// CordonedWorkers lists the names that are cordoned. KnownWorkers lists the workers that have attached, and
 	// may return with leases. Both lists are sorted.
 	CordonedWorkers, KnownWorkers []model.WorkerID
@@ -70,7 +71,11 @@ const maxRetainedTerms = 1000
 
 // New returns a state without any job.
 func New() *State {
-	return &State{jobsByID: map[model.JobID]*Job{}, submissionKeysByID: map[submissionKeyID]*SubmissionKey{}}
+	return &State{
+		SubmissionKeys:     map[model.JobID]*SubmissionKey{},
+		jobsByID:           map[model.JobID]*Job{},
+		submissionKeysByID: map[submissionKeyID]*SubmissionKey{},
+	}
 }
 
 // SubmissionKey makes a job's submission idempotent. A key belongs to one user, and is kept after its job has been
@@ -121,6 +126,11 @@ func (s *State) Job(id model.JobID) *Job { return s.jobsByID[id] }
 // SubmissionKey returns a user's submission key, or nil.
 func (s *State) SubmissionKey(user, name string) *SubmissionKey {
 	return s.submissionKeysByID[submissionKeyID{user, name}]
+}
+
+func (s *State) addSubmissionKey(key *SubmissionKey) {
+	s.SubmissionKeys[key.Job] = key
+	s.submissionKeysByID[submissionKeyID{key.User, key.Name}] = key
 }
 
 // UserChosenKey returns the key with which a job was submitted, or "" if it had none, or only a request ID.

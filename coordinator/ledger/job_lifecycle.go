@@ -36,6 +36,7 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 	job.user = job.fairShare.user
 	job.user.liveJobCount++
 	l.liveJobs[job.ID] = job
+	setMembership(l.jobsWithLocalOutputs, job, job.HasLocalOutputs())
 	l.startJobHistory(job)
 	job.setDataFolders(job.Plan)
 
@@ -206,6 +207,7 @@ func (l *Ledger) requeueJob(job *job) {
 		l.enqueueJob(job, job.workerGroupForScheduling(first))
 	}
 	setMembership(l.atypicalJobs, job, hasWork && job.isAtypical())
+	setMembership(l.activeUnqueuedJobs, job, isLive && !hasWork && !l.isOnHold(job, l.now))
 	l.recordJobWaitReason(job)
 	for _, stage := range job.openStages {
 		l.releaseSurplusClaims(stage)
@@ -342,6 +344,7 @@ func (l *Ledger) releaseEndedJob(job *job) {
 
 	l.cancelAllBatches(job, "the job has ended")
 	delete(l.liveJobs, job.ID)
+	delete(l.jobsWithLocalOutputs, job)
 	l.archiveJobHistory(job)
 	l.counters.countEndedJob(job.ClientVisibleState())
 

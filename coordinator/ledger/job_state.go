@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -217,6 +218,8 @@ type lease struct {
 	// outcome is the outcome that ends the lease. It is nil if that outcome is refused.
 	outcome *workpb.Outcome
 }
+
+func compareJobIDs(a, b *job) int { return cmp.Compare(a.ID, b.ID) }
 
 // jobLeases returns a job's active leases, in no order.
 func (l *Ledger) jobLeases(job *job) (leases []*lease) {

@@ -3,6 +3,7 @@ package ledger
 import (
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
@@ -19,14 +20,20 @@ import (
 // can run a job.
 const runnableChecksPerTimeout = 4
 
+// runnableChecksPerMillisecond is the rate at which a new leader checks the jobs that it has inherited.
+const runnableChecksPerMillisecond = 64
+
 // scheduleRunnableCheck schedules the next check of whether any worker can run the job (failJobIfLongUnschedulable).
 func (l *Ledger) scheduleRunnableCheck(job *job) {
-	l.setJobTimer(job, l.now.Add(l.cfg.UnschedulableTimeout/runnableChecksPerTimeout), l.failJobIfLongUnschedulable)
+	// A new leader starts all jobs at the same instant, so spread their checks over several steps.
+	stagger := time.Duration(len(l.liveJobs)/runnableChecksPerMillisecond) * time.Millisecond
+	l.setJobTimer(job, l.now.Add(l.cfg.UnschedulableTimeout/runnableChecksPerTimeout+stagger), l.failJobIfLongUnschedulable)
 }
 
 // failJobIfLongUnschedulable fails a job if no worker has been able to run it for the duration
 // Config.UnschedulableTimeout.
 func (l *Ledger) failJobIfLongUnschedulable(job *job) {
+	l.visitCount++
 	reasons := l.UnschedulableReasons(job.ID)
 	// In a cluster without workers or pools, the job keeps waiting, because workers may still be started.
 	isClusterEmpty := l.fleet.AttachedCount() == 0 && len(l.pools) == 0

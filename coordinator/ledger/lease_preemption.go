@@ -149,6 +149,10 @@ func (l *Ledger) planPreemptionOnWorker(worker *workers.Worker, share *fairShare
 					return &preemption{batch: batch, victims: victims}
 				}
 			}
+			// The jobs behind it would find no room either, unless one of them has claimed the whole worker.
+			if l.loadsByWorker[worker].wholeWorkerClaim() == nil && l.scopeOfRefusal(job, worker) != refusedJob {
+				break
+			}
 		}
 	}
 	return nil

@@ -18,6 +18,9 @@ import (
 //
 //   - A job that has a claim, a lease or an idle process on the worker, because it may use what is kept from the others.
 //   - An atypical job, whose queue doesn't describe everything that it could do with the worker; see isAtypical.
+//
+// An offer still compares the first jobs of the worker's queues, so its cost does grow with the number of users, and
+// with the number of different needs, among the waiting jobs.
 
 // refusalScope says for which later jobs a worker is as useless as it has been for one job.
 type refusalScope uint8
@@ -60,6 +63,7 @@ func (l *Ledger) queuedJobsForWorker(worker *workers.Worker, scopeOf func(*job, 
 				}
 			} else if !hasSkipped {
 				hasSkipped = true
+				l.dropJobsBarredByClaim(worker)
 				l.mergeUnskippableJobs(worker, job)
 			}
 			if group := job.queue.group; scope != refusedGroup && job.queueIndex == 0 && group.isLastMergedPriority(job.fairShare.priority) {
@@ -90,6 +94,29 @@ func (l *Ledger) mergeNextPriority(group *workerGroup) {
 
 func (g *workerGroup) isLastMergedPriority(priority int32) bool {
 	return g.jobQueues[g.mergedQueueCount-1].fairShare.priority == priority
+}
+
+// dropJobsBarredByClaim removes from the frontier the jobs that a claim keeps off the worker, and so skips the jobs behind
+// them too. If there are many queues, this is much cheaper than an offer to the first job of each.
+func (l *Ledger) dropJobsBarredByClaim(worker *workers.Worker) {
+	c := l.loadsByWorker[worker].claimBarringLaterJobs()
+	if c == nil {
+		return
+	}
+	frontier := &l.jobOrderScratchHeap
+	frontier.items = slices.DeleteFunc(frontier.items, func(job *job) bool {
+		return !l.atypicalJobs[job] && l.claimBarsBatch(c, &batch{stage: job.firstSchedulableStage()})
+	})
+	heap.Init(frontier)
+}
+
+// claimBarringLaterJobs returns the worker's claim that awaits room, or nil. It ignores a stalled claim, which bars only
+// the jobs that have stalled it.
+func (load *workerLoad) claimBarringLaterJobs() *claim {
+	if c := load.findClaim(claimAwaitsRoom); c != nil && !c.isStalled {
+		return c
+	}
+	return nil
 }
 
 // mergeUnskippableJobs adds to the frontier the jobs after the current one to which no other job's refusal applies. The
@@ -144,12 +171,16 @@ func (l *Ledger) scopeOfRefusal(job *job, worker *workers.Worker) refusalScope {
 			return refusedGroup
 		}
 	case placement.WorkerReserved:
-		// A stalled claim bars only the jobs that have stalled it.
-		if c := l.loadsByWorker[worker].findClaim(claimAwaitsRoom); c != nil && !c.isStalled {
+		if l.loadsByWorker[worker].claimBarringLaterJobs() != nil {
 			return refusedGroup
 		}
-	case placement.StreamsHoldMemory, placement.WorkerDiskFull:
+	case placement.StreamsHoldMemory:
 		return refusedGroup
+	case placement.WorkerDiskFull:
+		// If all disks are full, where a job waits depends on where it has failed; see checkForPreferredWorker.
+		if slices.ContainsFunc(stage.group.members, func(w *workers.Worker) bool { return w.IsReady() && !w.IsDiskFull }) {
+			return refusedGroup
+		}
 	case placement.AllocationEndsTooSoon:
 		if worker.ScheduledShutdownAt.Sub(l.now) <= allocationEndMargin { // too soon for the shortest batch
 			return refusedGroup

@@ -52,6 +52,8 @@ type Ledger struct {
 	fairSharesWithQueuedJobs []*fairShare         // shares with queued jobs
 	jobOrderScratchHeap      sliceHeap[*job]      // scratch space for queuedJobsForWorker
 	atypicalJobs             map[*job]bool        // the queued jobs for which isAtypical is true
+	activeUnqueuedJobs       map[*job]bool        // the live jobs that are neither queued nor on hold (isOnHold)
+	jobsWithLocalOutputs     map[*job]bool        // the live jobs that may have outputs on workers' disks
 	visitCount               int                  // how many jobs and keys the searches have examined; tests bound it
 	jobsWithFailedAttempts   map[model.JobID]bool // the live jobs that have had a failure; see fail_blame.go
 	leasesByFence            map[model.Fence]*lease
@@ -123,6 +125,8 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 		bottlenecksByJob:            map[model.JobID]bottleneck.Findings{},
 		workerGroupsByKey:           map[string]*workerGroup{},
 		atypicalJobs:                map[*job]bool{},
+		activeUnqueuedJobs:          map[*job]bool{},
+		jobsWithLocalOutputs:        map[*job]bool{},
 		jobsWithFailedAttempts:      map[model.JobID]bool{},
 		jobMemory:                   newJobMemoryUsage(0),
 		readerCountByJob:            map[model.JobID]int{},

@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"cmp"
+	"maps"
 	"math"
 	"slices"
 
@@ -26,6 +27,8 @@ const (
 	// Once maxPlannedLeases leases are placed, each further job gets at most maxPlannedLeases divided by the number of
 	// jobs.
 	maxPlannedLeases = 100_000
+	// maxPlannedJobsPerQueue limits the jobs at the front of a queue whose demand is computed; see jobsToPlanFor.
+	maxPlannedJobsPerQueue = 32
 	// maxCapacityPlanRejections limits how often a plan may find that a worker can't finish a batch. After that, such a
 	// worker is treated as full for all jobs of the same group, and is not tried again.
 	maxCapacityPlanRejections = 50_000
@@ -89,11 +92,9 @@ func (l *Ledger) planCapacity(pools []*pool, requester *pool, at model.Time) *ca
 	// Place the running leases of all jobs first, so that no new lease takes their slots.
 	var waiting []leaseDemand
 	budget := maxPlannedLeases
-	for _, durableJob := range l.state.Jobs {
-		job := l.liveJobs[durableJob.ID]
-		if job == nil {
-			continue
-		}
+	jobs, backlog := l.jobsToPlanFor()
+	for _, job := range jobs {
+		l.visitCount++
 		maxLeases := max(budget, maxPlannedLeases/len(l.liveJobs), 1)
 		for _, demand := range l.leaseDemands(job, maxLeases, at) {
 			budget -= demand.wantedLeases
@@ -104,10 +105,40 @@ func (l *Ledger) planCapacity(pools []*pool, requester *pool, at model.Time) *ca
 		}
 	}
 
-	for _, demand := range waiting {
+	for _, demand := range slices.Concat(waiting, backlog) {
 		plan.placeNewLeases(demand.stage, demand.wantedLeases)
 	}
 	return plan
+}
+
+// jobsToPlanFor returns the jobs whose demand a plan computes, oldest first. These are all jobs that may want a slot,
+// except for those far back in a queue. The second result wants one lease for each of the latter, which is all that a
+// job asks for until one of its batches has run.
+func (l *Ledger) jobsToPlanFor() (jobs []*job, backlog []leaseDemand) {
+	selected := maps.Clone(l.activeUnqueuedJobs)
+	for _, lease := range l.leasesByFence {
+		selected[lease.batch.stage.job] = true
+	}
+	selectedFarBack := map[*jobQueue]int{}
+	for job := range selected {
+		if job.queue != nil && job.queueIndex >= maxPlannedJobsPerQueue {
+			selectedFarBack[job.queue]++
+		}
+	}
+
+	for _, share := range l.fairSharesWithQueuedJobs {
+		for _, queue := range share.queues {
+			front := queue.items[:min(queue.Len(), maxPlannedJobsPerQueue)]
+			for _, job := range front {
+				selected[job] = true
+			}
+			if others := queue.Len() - len(front) - selectedFarBack[queue]; others > 0 {
+				last := queue.items[queue.Len()-1] // the least likely to have failed somewhere
+				backlog = append(backlog, leaseDemand{stage: last.firstSchedulableStage(), wantedLeases: others})
+			}
+		}
+	}
+	return slices.SortedFunc(maps.Keys(selected), compareJobIDs), backlog
 }
 
 // placeRunningLeases assigns running leases to their current workers, oldest first, up to the given maximum. It returns

@@ -110,9 +110,8 @@ func (l *Ledger) leaseDemands(job *job, maxLeases int, at model.Time) (demands [
 // stageLeasesWanted returns how many batches of a stage should run at once. The result is limited by maxLeases,
 // but is never less than the number of long batches that are already running.
 func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeases int, at model.Time) int {
-	job := stage.job
 	switch {
-	case job.AwaitsUploads, job.IsPaused, l.livePreviousIncrementalRun(job) != nil, at < job.startsAt(): // no batch may start
+	case l.isOnHold(stage.job, at):
 		return len(activity.runningLeases)
 	case stage.role == roleStream:
 		return min(1+l.executorsWanted(stage), maxLeases)
@@ -127,6 +126,11 @@ func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeas
 	existing := len(activity.runningLeases) + activity.waitingBatches
 	available := existing + l.countLeasableNewBatches(stage, limit-existing)
 	return max(min(available, limit), activity.longRunningBatches)
+}
+
+// isOnHold reports whether no batch of a job may start, however many workers there are.
+func (l *Ledger) isOnHold(job *job, at model.Time) bool {
+	return job.AwaitsUploads || job.IsPaused || l.livePreviousIncrementalRun(job) != nil || at < job.startsAt()
 }
 
 // countLeasableNewBatches returns how many new batches could be cut and leased now. It stops counting at the given

@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
@@ -118,6 +119,9 @@ func (j *job) recordUnclaimedShuffleCopy(lease *lease) {
 // keepAndRepairShuffleCopy keeps the partner's copy of an accepted output, and repairs the output if a copy is already
 // lost.
 func (l *Ledger) keepAndRepairShuffleCopy(job *job, o *workpb.Outcome) {
+	if o.Output.GetShuffleServer() != nil {
+		l.jobsWithLocalOutputs[job] = true
+	}
 	if o.Output.GetPartner() == nil {
 		return
 	}
@@ -144,10 +148,8 @@ func (l *Ledger) dropStaleShuffleCopies(job *job) {
 // repairWorkerShuffleCopies checks the outputs that name a worker. It is called when the worker is gone, and also when
 // it attaches, because it may be a new process, or a survivor that has missed an order.
 func (l *Ledger) repairWorkerShuffleCopies(id model.WorkerID) {
-	for _, job := range l.state.Jobs {
-		if job.Phase.HasEnded() {
-			continue
-		}
+	for _, job := range slices.SortedFunc(maps.Keys(l.jobsWithLocalOutputs), compareJobIDs) {
+		l.visitCount++
 		for o := range job.LocalOutputs() {
 			if o.ShuffleServer.Worker == string(id) || o.Partner.GetWorker() == string(id) {
 				l.uploadOutputIfCopyLost(o)

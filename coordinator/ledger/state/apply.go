@@ -253,7 +253,10 @@ func (s *State) applyJobForgotten(job *Job, at model.Time) error {
 
 	delete(s.jobsByID, job.ID)
 	i, _ := slices.BinarySearchFunc(s.Jobs, job.ID, func(x *Job, id model.JobID) int { return cmp.Compare(x.ID, id) })
-	s.Jobs = slices.Delete(s.Jobs, i, i+1)
+	// Old jobs are forgotten first, so shift the jobs before this one rather than the whole backlog after it.
+	copy(s.Jobs[1:], s.Jobs[:i])
+	s.Jobs[0] = nil
+	s.Jobs = s.Jobs[1:]
 	s.dropLastCommitIfUnused(job)
 	return nil
 }

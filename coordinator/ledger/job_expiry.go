@@ -46,10 +46,7 @@ func (l *Ledger) forgetExpiredJobs() {
 
 	next := model.Never
 	var overdue []*state.Job // past their default expiry, but kept for a retry or a reader
-	for _, job := range slices.Clone(l.state.Jobs) {
-		if !job.Phase.HasEnded() {
-			continue
-		}
+	for _, job := range slices.Clone(l.endedJobs) {
 		switch defaultExpiry, expiresAt := l.defaultJobExpiry(job), l.jobExpiresAt(job); {
 		case defaultExpiry > l.now:
 			next = min(next, max(defaultExpiry, l.now.Add(minJobScanInterval)))
@@ -123,8 +120,8 @@ func (l *Ledger) pruneEndedJobs() {
 	jobsByBucket := map[retentionBucket][]*state.Job{}
 	var buckets []retentionBucket // in a deterministic order, unlike the map's keys
 	jobCount := 0
-	for _, job := range l.state.Jobs {
-		if !job.Phase.HasEnded() || l.isPinned(job) || job.HasReadingClients {
+	for _, job := range l.endedJobs {
+		if l.isPinned(job) || job.HasReadingClients {
 			continue
 		}
 		bucket := retentionBucket{
@@ -183,6 +180,7 @@ func (l *Ledger) forgetJob(job *state.Job) {
 	delete(l.readerCountByJob, job.ID)
 	delete(l.bottlenecksByJob, job.ID)
 	l.dropJobHistory(job.ID)
+	l.endedJobs.remove(job.ID)
 	l.logFact(&facts.JobForgotten{At: int64(l.now), Job: uint64(job.ID)})
 	l.forgottenKeys.add(l.state.SubmissionKeys[job.ID])
 	l.emitWhenDurable(AnnounceJobForgotten{job.ID})

@@ -36,6 +36,7 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 	job.user = job.fairShare.user
 	job.user.liveJobCount++
 	l.liveJobs[job.ID] = job
+	l.endedJobs.remove(job.ID)
 	setMembership(l.jobsWithLocalOutputs, job, job.HasLocalOutputs())
 	l.startJobHistory(job)
 	job.setDataFolders(job.Plan)
@@ -344,6 +345,7 @@ func (l *Ledger) releaseEndedJob(job *job) {
 
 	l.cancelAllBatches(job, "the job has ended")
 	delete(l.liveJobs, job.ID)
+	l.endedJobs.add(job.Job)
 	delete(l.jobsWithLocalOutputs, job)
 	l.archiveJobHistory(job)
 	l.counters.countEndedJob(job.ClientVisibleState())

@@ -177,8 +177,9 @@ func (l *Ledger) scopeOfRefusal(job *job, worker *workers.Worker) refusalScope {
 	case placement.StreamsHoldMemory:
 		return refusedGroup
 	case placement.WorkerDiskFull:
-		// If all disks are full, where a job waits depends on where it has failed; see checkForPreferredWorker.
-		if slices.ContainsFunc(stage.group.members, func(w *workers.Worker) bool { return w.IsReady() && !w.IsDiskFull }) {
+		// All jobs avoid a full disk if another worker has space. Otherwise the reason lies in the job's own failures.
+		hasSpace := func(other *workers.Worker) bool { return other.IsReady() && !other.IsDiskFull }
+		if worker.IsDiskFull && slices.ContainsFunc(stage.group.members, hasSpace) {
 			return refusedGroup
 		}
 	case placement.AllocationEndsTooSoon:

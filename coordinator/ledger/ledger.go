@@ -72,6 +72,7 @@ type Ledger struct {
 	// storeFullUntil is the time up to which the store counts as full; see evictJobsPastRetention.
 	storeFullUntil model.Time
 
+	endedJobs     endedJobList
 	forgottenKeys forgottenKeyIndex
 
 	timers           timerHeap
@@ -150,6 +151,7 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 	for _, job := range s.Jobs {
 		if job.Phase.HasEnded() {
 			l.scheduleJobExpiry(l.defaultJobExpiry(job))
+			l.endedJobs.add(job)
 			l.spillEndedJobOutputs(job)
 			l.adjustPrunableJobCount(job, 1)
 		} else {

@@ -253,12 +253,17 @@ func (s *State) applyJobForgotten(job *Job, at model.Time) error {
 
 	delete(s.jobsByID, job.ID)
 	i, _ := slices.BinarySearchFunc(s.Jobs, job.ID, func(x *Job, id model.JobID) int { return cmp.Compare(x.ID, id) })
-	// Old jobs are forgotten first, so shift the jobs before this one rather than the whole backlog after it.
-	copy(s.Jobs[1:], s.Jobs[:i])
-	s.Jobs[0] = nil
-	s.Jobs = s.Jobs[1:]
+	s.Jobs = DeleteJobAt(s.Jobs, i)
 	s.dropLastCommitIfUnused(job)
 	return nil
+}
+
+// DeleteJobAt removes an element from a list that is sorted by ID, in place. Old jobs are usually removed first, so it
+// shifts the jobs before that element rather than the possibly thousands after it.
+func DeleteJobAt(jobs []*Job, i int) []*Job {
+	copy(jobs[1:], jobs[:i])
+	jobs[0] = nil
+	return jobs[1:]
 }
 
 func (s *State) applySubmissionKeysDropped(f *facts.KeysDropped) {

@@ -198,6 +198,8 @@ func (l *Ledger) requeueJob(job *job) {
 		stage.isSchedulable = isSchedulable
 	}
 
+	job.updateStreamInterruption()
+
 	// The first schedulable stage determines the worker group in whose queue the job waits.
 	first := job.firstSchedulableStage()
 	hasWork := first != nil

@@ -36,6 +36,7 @@ type job struct {
 	// and queueIndex.
 	virtualTime            float64
 	hasBeenCharged         bool   // it has had a lease other than for planning
+	isInterruptedStream    bool   // it is a stream that has run before, and has no driver now; see isServedBefore
 	leaseCount             int    // number of active leases
 	runningSlots           int    // the slots of the job's leases, not counting queued leases
 	lastBatchNumber        uint32 // the number of the newest batch

@@ -20,6 +20,9 @@ import (
 // keeps up with the job that was served last. It also advances whenever a lease ends, because otherwise a flow of jobs
 // that each need one batch would hold it still, and would always precede a job that has already run.
 //
+// A stream that has lost its driver precedes the other jobs of its share. It produces nothing without a driver, and its
+// virtual time would put it behind all jobs that were submitted while it was running.
+//
 // A job is queued while it has a batch to lease. To avoid scanning all jobs for every free slot, they are kept in a
 // hierarchy: a user has one fairShare for each priority, and a share has one jobQueue for each group of workers that
 // its jobs require. lease_queue_order.go merges the queues of the groups that a worker belongs to.
@@ -106,6 +109,8 @@ func (u *user) addRunningSlots(slots int, now model.Time) {
 // isServedBefore reports whether job a is offered a slot before job b. It is a total order.
 func (l *Ledger) isServedBefore(a, b *job) bool {
 	switch {
+	case a.fairShare == b.fairShare && a.isInterruptedStream != b.isInterruptedStream:
+		return a.isInterruptedStream
 	case a.fairShare == b.fairShare:
 		return a.virtualTime < b.virtualTime || a.virtualTime == b.virtualTime && a.ID < b.ID
 	case a.fairShare.priority != b.fairShare.priority:
@@ -224,6 +229,19 @@ func (l *Ledger) dequeueJob(job *job) {
 	}
 	if len(share.queues) == 0 {
 		l.fairSharesWithQueuedJobs = removeElement(l.fairSharesWithQueuedJobs, share)
+	}
+}
+
+// updateStreamInterruption records whether a job is a stream that has lost its driver, and moves it in its queue.
+func (j *job) updateStreamInterruption() {
+	stage := j.oldestOpenStage()
+	isInterrupted := stage.role == roleStream && stage.driverLease() == nil && (j.hasBeenCharged || stage.durable.DonePrefixEnd > 0)
+	if isInterrupted == j.isInterruptedStream {
+		return
+	}
+	j.isInterruptedStream = isInterrupted
+	if j.queue != nil {
+		heap.Fix(j.queue, j.queueIndex)
 	}
 }
 

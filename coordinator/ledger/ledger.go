@@ -165,6 +165,9 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 			l.inheritAtMostOnceAttempts(live)
 		}
 	}
+	if l.forgottenKeys.keyCount > 0 {
+		l.scheduleJobExpiry(at.Add(keyExpiryInterval))
+	}
 	if len(l.workersAwaitedAfterFailover) > 0 {
 		l.setTimer(l.failoverGraceEndsAt, l.endFailoverGrace)
 	}

@@ -37,6 +37,7 @@ var standaloneBenchmarks = []standaloneBenchmark{
 	{"adjacent", "adjacent slow records among fast ones, against the ideal time (wanted: 1.2)", (*bench).measureAdjacentSlowRecords},
 	{"package", "the Python package against the standard library, Daft and Ray Data (each task prints what is wanted)", (*bench).comparePythonPackage},
 	{"crowd", "small jobs of one client while ten hostile clients attack the coordinator, against the same jobs alone (wanted: at most 2 times as long)", (*bench).measureUnderAttack},
+	{"backlog", "the CPU time that a coordinator spends on each of 1,600 queued jobs with cpus: 2, against plain jobs; -size scales their number (wanted: at most 1.5)", (*bench).measureBacklog},
 	{"watchers", "2,000 clients follow a job, each over its own TLS connection, with --max-memory 1GiB (wanted: all served, at most 100 kB each)", (*bench).measureManyWatchers},
 	{"page", "each view of the web page with 1,000 workers, 10,000 jobs and a job of 10,000,000 batches (wanted: at most 200 kB, 100 ms and 5 % of a core)", (*bench).measureWebPages},
 	{"files", "a query over 1,000,000 files, nearly all empty; -size scales their number (wanted: the coordinator takes at most 200 MB)", (*bench).measureManyFilesMemory},

@@ -120,11 +120,12 @@ func (l *Ledger) pruneSubmissionKeys() {
 
 // dropSubmissionKeys repeatedly drops the oldest key of the queue that comes first in the given order, until shouldDrop
 // returns false or maxKeysDroppedAtOnce is reached. It returns the key at which it has stopped, or nil if none is left.
-func (l *Ledger) dropSubmissionKeys(less func(a, b keyQueueID) bool, shouldDrop func(*state.SubmissionKey) bool) (next *state.SubmissionKey) {
+func (l *Ledger) dropSubmissionKeys(less func(a, b keyQueueID) bool, shouldDrop func(*state.SubmissionKey) bool) *state.SubmissionKey {
 	index := &l.forgottenKeys
 	order := &sliceHeap[keyQueueID]{items: slices.Collect(maps.Keys(index.queues)), less: less}
 	heap.Init(order)
 
+	var next *state.SubmissionKey
 	dropped := &facts.KeysDropped{}
 	for order.Len() > 0 {
 		id := heap.Pop(order).(keyQueueID)

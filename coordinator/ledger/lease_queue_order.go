@@ -66,7 +66,8 @@ func (l *Ledger) queuedJobsForWorker(worker *workers.Worker, scopeOf func(*job, 
 				l.dropJobsBarredByClaim(worker)
 				l.mergeUnskippableJobs(worker, job)
 			}
-			if group := job.queue.group; scope != refusedGroup && job.queueIndex == 0 && group.isLastMergedPriority(job.fairShare.priority) {
+			group := job.queue.group
+			if scope != refusedGroup && job.queueIndex == 0 && group.isLastMergedPriority(job.fairShare.priority) {
 				l.mergeNextPriority(group)
 			}
 		}

@@ -62,7 +62,8 @@ func (b *bench) sampleBacklogCost(jobs int, cpus uint32) (float64, error) {
 	spec.Stages[0].Cpus = cpus
 	queued := make([]*pb.Job, jobs)
 	for i := range queued {
-		if queued[i], err = client.Submit(ctx, spec, "", api.ReadOnce()); err != nil {
+		queued[i], err = client.Submit(ctx, spec, "", api.ReadOnce())
+		if err != nil {
 			return 0, err
 		}
 	}

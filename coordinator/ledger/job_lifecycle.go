@@ -36,6 +36,8 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 	job.user = job.fairShare.user
 	job.user.liveJobCount++
 	l.liveJobs[job.ID] = job
+	l.endedJobs.remove(job.ID)
+	setMembership(l.jobsWithLocalOutputs, job, job.HasLocalOutputs())
 	l.startJobHistory(job)
 	job.setDataFolders(job.Plan)
 
@@ -188,6 +190,8 @@ func (l *Ledger) requeueJob(job *job) {
 		stage.isSchedulable = isSchedulable
 	}
 
+	job.updateStreamInterruption()
+
 	// The first schedulable stage determines the worker group in whose queue the job waits.
 	first := job.firstSchedulableStage()
 	hasWork := first != nil
@@ -197,6 +201,8 @@ func (l *Ledger) requeueJob(job *job) {
 	if hasWork && job.queue == nil {
 		l.enqueueJob(job, job.workerGroupForScheduling(first))
 	}
+	setMembership(l.atypicalJobs, job, hasWork && job.isAtypical())
+	setMembership(l.activeUnqueuedJobs, job, isLive && !hasWork && !l.isOnHold(job, l.now))
 	l.recordJobWaitReason(job)
 	for _, stage := range job.openStages {
 		l.releaseSurplusClaims(stage)
@@ -333,6 +339,8 @@ func (l *Ledger) releaseEndedJob(job *job) {
 
 	l.cancelAllBatches(job, "the job has ended")
 	delete(l.liveJobs, job.ID)
+	l.endedJobs.add(job.Job)
+	delete(l.jobsWithLocalOutputs, job)
 	l.archiveJobHistory(job)
 	l.forgetShapeIfFailed(job)
 	l.counters.countEndedJob(job.ClientVisibleState())

@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -35,6 +36,7 @@ type job struct {
 	// and queueIndex.
 	virtualTime            float64
 	hasBeenCharged         bool   // it has had a lease other than for planning
+	isInterruptedStream    bool   // it is a stream that has run before, and has no driver now; see isServedBefore
 	leaseCount             int    // number of active leases
 	runningSlots           int    // the slots of the job's leases, not counting queued leases
 	lastBatchNumber        uint32 // the number of the newest batch
@@ -222,6 +224,8 @@ type lease struct {
 	// outcome is the outcome that ends the lease. It is nil if that outcome is refused.
 	outcome *workpb.Outcome
 }
+
+func compareJobIDs(a, b *job) int { return cmp.Compare(a.ID, b.ID) }
 
 // jobLeases returns a job's active leases, in no order.
 func (l *Ledger) jobLeases(job *job) (leases []*lease) {

@@ -3,14 +3,12 @@ package ledger
 import (
 	"cmp"
 	"container/heap"
-	"iter"
 	"maps"
 	"math"
 	"slices"
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
@@ -22,9 +20,12 @@ import (
 // keeps up with the job that was served last. It also advances whenever a lease ends, because otherwise a flow of jobs
 // that each need one batch would hold it still, and would always precede a job that has already run.
 //
+// A stream that has lost its driver precedes the other jobs of its share. It produces nothing without a driver, and its
+// virtual time would put it behind all jobs that were submitted while it was running.
+//
 // A job is queued while it has a batch to lease. To avoid scanning all jobs for every free slot, they are kept in a
 // hierarchy: a user has one fairShare for each priority, and a share has one jobQueue for each group of workers that
-// its jobs require. queuedJobsForWorker merges the queues of the groups that a worker belongs to.
+// its jobs require. lease_queue_order.go merges the queues of the groups that a worker belongs to.
 
 // user is the owner of one or more live jobs.
 type user struct {
@@ -108,6 +109,8 @@ func (u *user) addRunningSlots(slots int, now model.Time) {
 // isServedBefore reports whether job a is offered a slot before job b. It is a total order.
 func (l *Ledger) isServedBefore(a, b *job) bool {
 	switch {
+	case a.fairShare == b.fairShare && a.isInterruptedStream != b.isInterruptedStream:
+		return a.isInterruptedStream
 	case a.fairShare == b.fairShare:
 		return a.virtualTime < b.virtualTime || a.virtualTime == b.virtualTime && a.ID < b.ID
 	case a.fairShare.priority != b.fairShare.priority:
@@ -118,37 +121,6 @@ func (l *Ledger) isServedBefore(a, b *job) bool {
 	// Between users with equally many slots, prefer the one who has recently had fewer.
 	byRecentUse := cmp.Compare(a.user.averageSlotsAt(l.now), b.user.averageSlotsAt(l.now))
 	return cmp.Or(byRecentUse, cmp.Compare(a.user.firstJobID, b.user.firstJobID)) < 0
-}
-
-// queuedJobsForWorker yields the queued jobs that a worker can serve, in the order defined by isServedBefore. The
-// caller must stop iterating after it grants a lease.
-func (l *Ledger) queuedJobsForWorker(worker *workers.Worker) iter.Seq[*job] {
-	return func(yield func(*job) bool) {
-		// Merge the queues without modifying them. Each queue is a binary heap, so the next job is always the root of a
-		// queue or a child of a job that has been yielded. The frontier contains exactly those jobs.
-		frontier := &l.jobOrderScratchHeap
-		for _, group := range l.loadsByWorker[worker].workerGroups {
-			for _, queue := range group.jobQueues {
-				if !queue.fairShare.user.isAtQuota() {
-					heap.Push(frontier, queue.items[0])
-				}
-			}
-		}
-
-		for frontier.Len() > 0 {
-			if !yield(frontier.items[0]) {
-				break
-			}
-			job := heap.Pop(frontier).(*job)
-			left, right := 2*job.queueIndex+1, 2*job.queueIndex+2
-			for child := left; child <= right && child < job.queue.Len(); child++ {
-				heap.Push(frontier, job.queue.items[child])
-			}
-		}
-
-		clear(frontier.items)
-		frontier.items = frontier.items[:0]
-	}
 }
 
 // hasSuitableWorker reports whether the share has a queued job for which a suitable worker exists.
@@ -229,13 +201,19 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 		jobs := sliceHeap[*job]{less: l.jobOrderScratchHeap.less, onMove: func(job *job, i int) { job.queueIndex = i }}
 		queued.queue = &jobQueue{sliceHeap: jobs, fairShare: share, group: group}
 		share.queues = append(share.queues, queued.queue)
-		group.jobQueues = append(group.jobQueues, queued.queue)
+		group.jobQueues = slices.Insert(group.jobQueues, group.firstQueueIndex(share.priority), queued.queue)
 	}
 
 	queued.queue.maxVirtualTime = max(queued.queue.maxVirtualTime, queued.virtualTime)
 	queued.queueIndex = queued.queue.Len()
 	heap.Push(queued.queue, queued)
 	l.needsOfferToAllWorkers = true
+}
+
+// firstQueueIndex returns the index of the group's first queue whose priority is at most the given one.
+func (g *workerGroup) firstQueueIndex(priority int32) int {
+	i, _ := slices.BinarySearchFunc(g.jobQueues, priority, func(q *jobQueue, p int32) int { return cmp.Compare(p, q.fairShare.priority) })
+	return i
 }
 
 // dequeueJob removes a job from its queue, and discards the queue if it is then empty.
@@ -251,6 +229,19 @@ func (l *Ledger) dequeueJob(job *job) {
 	}
 	if len(share.queues) == 0 {
 		l.fairSharesWithQueuedJobs = removeElement(l.fairSharesWithQueuedJobs, share)
+	}
+}
+
+// updateStreamInterruption records whether a job is a stream that has lost its driver, and moves it in its queue.
+func (j *job) updateStreamInterruption() {
+	stage := j.oldestOpenStage()
+	isInterrupted := stage.role == roleStream && stage.driverLease() == nil && (j.hasBeenCharged || stage.durable.DonePrefixEnd > 0)
+	if isInterrupted == j.isInterruptedStream {
+		return
+	}
+	j.isInterruptedStream = isInterrupted
+	if j.queue != nil {
+		heap.Fix(j.queue, j.queueIndex)
 	}
 }
 

@@ -51,6 +51,10 @@ type Ledger struct {
 	workerGroupsByKey        map[string]*workerGroup
 	fairSharesWithQueuedJobs []*fairShare         // shares with queued jobs
 	jobOrderScratchHeap      sliceHeap[*job]      // scratch space for queuedJobsForWorker
+	atypicalJobs             map[*job]bool        // the queued jobs for which isAtypical is true
+	activeUnqueuedJobs       map[*job]bool        // the live jobs that are neither queued nor on hold (isOnHold)
+	jobsWithLocalOutputs     map[*job]bool        // the live jobs that may have outputs on workers' disks
+	visitCount               int                  // how many jobs and keys the searches have examined; tests bound it
 	jobsWithFailedAttempts   map[model.JobID]bool // the live jobs that have had a failure; see fail_blame.go
 	leasesByFence            map[model.Fence]*lease
 	slotSharingStages        []*stage // the stages whose leases share their slots with slot sharers
@@ -74,6 +78,9 @@ type Ledger struct {
 	waitingSubmissionCountByJob map[model.JobID]int // no entry for 0
 	isHeldResultExpiryScheduled bool
 	termStartedAt               model.Time
+
+	endedJobs     endedJobList
+	forgottenKeys forgottenKeyIndex
 
 	timers           timerHeap
 	nextJobExpiryAt  model.Time // the time of the next forgetExpiredJobs
@@ -119,6 +126,9 @@ func newEmptyLedger(cfg Config, s *state.State, log model.LogID, term model.Term
 		leasesByFence:               map[model.Fence]*lease{},
 		bottlenecksByJob:            map[model.JobID]bottleneck.Findings{},
 		workerGroupsByKey:           map[string]*workerGroup{},
+		atypicalJobs:                map[*job]bool{},
+		activeUnqueuedJobs:          map[*job]bool{},
+		jobsWithLocalOutputs:        map[*job]bool{},
 		jobsWithFailedAttempts:      map[model.JobID]bool{},
 		jobMemory:                   newJobMemoryUsage(0),
 		waitingSubmissionCountByJob: map[model.JobID]int{},
@@ -140,6 +150,7 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 
 	at := termStartTime(s, wall)
 	l := newEmptyLedger(cfg, s, log, term, at)
+	l.forgottenKeys = newForgottenKeyIndex(s)
 
 	// The previous leader's workers may still hold leases, so expect them to reconnect. In a local run, however, they
 	// ended along with the previous process.
@@ -155,6 +166,7 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 	for _, job := range s.Jobs {
 		if job.Phase.HasEnded() {
 			l.scheduleJobExpiry(l.defaultJobExpiry(job))
+			l.endedJobs.add(job)
 			l.spillEndedJobOutputs(job)
 			l.adjustPrunableJobCount(job, 1)
 		} else {
@@ -167,6 +179,9 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 			l.holdBackRangesAfterFailover(live)
 			l.inheritAtMostOnceAttempts(live)
 		}
+	}
+	if l.forgottenKeys.keyCount > 0 {
+		l.scheduleJobExpiry(at.Add(keyExpiryInterval))
 	}
 	if len(l.workersAwaitedAfterFailover) > 0 {
 		l.setTimer(l.failoverGraceEndsAt, l.endFailoverGrace)

@@ -235,12 +235,10 @@ func (s *State) applyJobAdded(f *facts.JobAdded) error {
 	s.jobsByID[job.ID] = job
 
 	if f.Key != "" {
-		key := &SubmissionKey{
+		s.addSubmissionKey(&SubmissionKey{
 			Name: f.Key, User: job.Settings.User, Job: job.ID, IsClientGenerated: f.IsTemporaryKey,
 			RequestID: f.Settings.RequestId, RequestHash: f.Settings.RequestHash,
-		}
-		s.SubmissionKeys = append(s.SubmissionKeys, key)
-		s.submissionKeysByID[submissionKeyID{key.User, key.Name}] = key
+		})
 	}
 	return nil
 }
@@ -261,17 +259,24 @@ func (s *State) applyJobForgotten(job *Job, at model.Time) error {
 
 	delete(s.jobsByID, job.ID)
 	i, _ := slices.BinarySearchFunc(s.Jobs, job.ID, func(x *Job, id model.JobID) int { return cmp.Compare(x.ID, id) })
-	s.Jobs = slices.Delete(s.Jobs, i, i+1)
+	s.Jobs = DeleteJobAt(s.Jobs, i)
 	s.dropLastCommitIfUnused(job)
 	return nil
 }
 
+// DeleteJobAt removes an element from a list that is sorted by ID, in place. Old jobs are usually removed first, so it
+// shifts the jobs before that element rather than the possibly thousands after it.
+func DeleteJobAt(jobs []*Job, i int) []*Job {
+	copy(jobs[1:], jobs[:i])
+	jobs[0] = nil
+	return jobs[1:]
+}
+
 func (s *State) applySubmissionKeysDropped(f *facts.KeysDropped) {
-	s.SubmissionKeys = slices.DeleteFunc(s.SubmissionKeys, func(k *SubmissionKey) bool {
-		_, dropped := slices.BinarySearch(f.Jobs, uint64(k.Job))
-		if dropped {
+	for _, id := range f.Jobs {
+		if k := s.SubmissionKeys[model.JobID(id)]; k != nil {
+			delete(s.SubmissionKeys, k.Job)
 			delete(s.submissionKeysByID, submissionKeyID{k.User, k.Name})
 		}
-		return dropped
-	})
+	}
 }

@@ -116,7 +116,8 @@ type JobServiceClient interface {
 	// WatchJob streams a job's status: now, and after each change, at most ten times a second. The
 	// stream ends when the job ends.
 	WatchJob(ctx context.Context, in *WatchJobRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchJobResponse], error)
-	// CancelJob ends a job without committing its output.
+	// CancelJob ends a job without committing its output. A stream first gets up to five seconds to commit
+	// what it has processed.
 	CancelJob(ctx context.Context, in *CancelJobRequest, opts ...grpc.CallOption) (*CancelJobResponse, error)
 	// PauseJob stops assigning the job's batches to workers. Batches that are already running finish.
 	PauseJob(ctx context.Context, in *PauseJobRequest, opts ...grpc.CallOption) (*PauseJobResponse, error)
@@ -520,7 +521,8 @@ type JobServiceServer interface {
 	// WatchJob streams a job's status: now, and after each change, at most ten times a second. The
 	// stream ends when the job ends.
 	WatchJob(*WatchJobRequest, grpc.ServerStreamingServer[WatchJobResponse]) error
-	// CancelJob ends a job without committing its output.
+	// CancelJob ends a job without committing its output. A stream first gets up to five seconds to commit
+	// what it has processed.
 	CancelJob(context.Context, *CancelJobRequest) (*CancelJobResponse, error)
 	// PauseJob stops assigning the job's batches to workers. Batches that are already running finish.
 	PauseJob(context.Context, *PauseJobRequest) (*PauseJobResponse, error)

@@ -5585,7 +5585,8 @@ type SqlStep struct {
 	SetsSeed bool `protobuf:"varint,9,opt,name=sets_seed,json=setsSeed,proto3" json:"sets_seed,omitempty"`
 	// The query only selects the columns of `batch` that `result` names.
 	OnlySelects bool `protobuf:"varint,10,opt,name=only_selects,json=onlySelects,proto3" json:"only_selects,omitempty"`
-	// Columns of `batch` that the query ignores. A stored copy of the batch leaves them out.
+	// Columns of `batch` that the query ignores. A stored copy of the batch leaves them out. If the query only
+	// converts text for later steps, these are the columns that they ignore, and it passes them on as NULL.
 	Unread []string `protobuf:"bytes,11,rep,name=unread,proto3" json:"unread,omitempty"`
 	// What the query needs of its tables of remote Parquet files. It needs all of a table without one.
 	Selections []*Selection `protobuf:"bytes,60,rep,name=selections,proto3" json:"selections,omitempty"`

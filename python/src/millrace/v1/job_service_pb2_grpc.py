@@ -251,7 +251,8 @@ class JobServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CancelJob(self, request, context):
-        """CancelJob ends a job without committing its output.
+        """CancelJob ends a job without committing its output. A stream first gets up to five seconds to commit
+        what it has processed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

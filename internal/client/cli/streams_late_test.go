@@ -40,3 +40,33 @@ func TestLateRecords_DecideExitStatus(t *testing.T) {
 		})
 	}
 }
+
+func TestRunningTotals_IgnoreBadValuesInUnreadColumns(t *testing.T) {
+	skipWithoutSQL(t)
+	for _, c := range []struct{ format, first, later, query, want, deadLetter string }{
+		{"csv", "k,x\n1,7\n", "2,n/a\n", "SELECT sum(k) AS n FROM input", "n\n1\n3\n", ""},
+		{"csv", "k,x\n1,7\n", "b,n/a\n", "SELECT count(*) AS n FROM input", "n\n1\n2\n", ""},
+		{"json", `{"k":1,"x":7}` + "\n", `{"k":2,"x":"n/a"}` + "\n", "SELECT sum(k) AS n FROM input", "n\n1\n3\n", ""},
+		{"json", `{"k":1}` + "\n", `{"k":{"a":1}}` + "\n", "SELECT count(*) AS n FROM input", "n\n1\n2\n", ""},
+		{"lines", "a\n", "b\n", "SELECT count(*) AS n FROM input", "n\n1\n2\n", ""},
+		{"csv", "k,x\n1,7\n", "300,n/a\n", "SELECT sum(k::TINYINT) AS n FROM input", "n\n1\n", "300,n/a"},
+	} {
+		t.Run(c.format+" "+c.query, func(t *testing.T) {
+			w := newWorkspace(t, nil)
+			cmd := w.newCommand("run", "-q", "--follow", "--format", c.format, "--output-format=csv", "--dead-letters=dead.json", c.query, "-")
+			in, _ := cmd.StdinPipe() // StdinPipe can fail only after Start
+			got := w.runWithOutputHooks(cmd, func() { fmt.Fprint(in, c.first) }, func() {
+				fmt.Fprint(in, c.later)
+				in.Close()
+			})
+			if c.deadLetter == "" {
+				w.want(got, 0, c.want)
+				return
+			}
+			w.want(got, 1, c.want)
+			if letters := w.readFile("dead.json"); !strings.Contains(letters, `"`+c.deadLetter+`"`) {
+				t.Errorf("got the dead letters %q, want the whole record %q", letters, c.deadLetter)
+			}
+		})
+	}
+}

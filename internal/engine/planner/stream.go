@@ -569,9 +569,15 @@ func (b *stageBuilder) decodeStreamSource(ctx context.Context, query string, spl
 	if err := b.addConversionQuery(ctx, b.lastOutput.columns, split.Traits); err != nil {
 		return err
 	}
-	// Use the user's query to decide which JSON objects must be checked for unknown fields. The step that was just
-	// added selects everything, so it doesn't show which fields the user would miss.
-	if step := lastOf(b.ensureStage().GetSteps()).GetSql(); len(step.GetMembers()) > 0 {
+	// The step that was just added selects everything, so use the user's query to decide which columns are decoded, and
+	// which JSON objects must be checked for unknown fields. With a window, pruneWindowedColumns does the former.
+	step := lastOf(b.ensureStage().GetSteps()).GetSql()
+	if split.StreamGrouping.Window == nil {
+		if step.Unread, err = sqlsplit.UnreadColumns(ctx, b.sqlEngine, query, in); err != nil {
+			return err
+		}
+	}
+	if len(step.GetMembers()) > 0 {
 		step.Members, err = sqlsplit.ColumnsReadInFull(ctx, b.sqlEngine, query, in)
 	}
 	return err

@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/stream/watermark"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
@@ -37,6 +38,9 @@ func stateDigest(plan *workpb.StreamStep) string {
 		clearCallSize(step.GetPython().GetOptions())
 		if function := step.GetFunction(); function != nil {
 			function.ChecksUtf8 = false // the check doesn't change what the state means
+		}
+		if query := step.GetSql(); query.GetQuery() == sql.IdentityQuery {
+			query.Unread = nil // nor do the columns that the later steps ignore
 		}
 	}
 	return protoDigest(&workpb.StreamStep{

@@ -7,6 +7,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
@@ -16,8 +17,13 @@ import (
 
 // runOverText runs the query over CSV, JSON or lines. It converts only the columns that the query reads.
 func (r *queryRun) runOverText(ctx context.Context) error {
+	var unread []string
+	if r.step.spec.GetQuery() == IdentityQuery {
+		unread = r.step.spec.GetUnread()
+	}
+	decoded := acceptAnyValue(r.inputColumns, unread, r.in.Format)
 	request := format.ReadRequest{
-		Columns:       r.inputColumns,
+		Columns:       decoded,
 		ClosedColumns: r.step.spec.GetMembers(),
 		TimeZone:      r.attempt.TimeZone,
 		Threads:       r.attempt.Threads,
@@ -45,10 +51,12 @@ func (r *queryRun) runOverText(ctx context.Context) error {
 		v.streamColumnNames[i] = fields[i].Name
 	}
 
+	v = v.withColumnsAsNull(unread)
+
 	stream, err := duckdb.NewProjectedStream(ctx, arrow.NewSchema(fields, nil), func(ctx context.Context, columns []int) processor.Records {
 		// This runs when the query starts. The change to the request also reaches r.textReadRequest, so that a search
 		// for a bad record decodes the same columns.
-		request.Columns = columnsAtIndexes(r.inputColumns, columns)
+		request.Columns = columnsAtIndexes(decoded, columns)
 		if r.step.spec.GetQuery() == IdentityQuery {
 			return r.rowPositions.recordPositions(format.DecodeText(ctx, r.in, request))
 		}
@@ -60,6 +68,22 @@ func (r *queryRun) runOverText(ctx context.Context) error {
 		return err
 	}
 	return r.runOverStream(ctx, stream, v)
+}
+
+// acceptAnyValue gives the named columns a type that every value fits. DuckDB scans the first column even if a query
+// only counts rows, so replacing a column with NULL doesn't always keep it from being decoded.
+func acceptAnyValue(columns []*workpb.Column, names []string, f pb.Format) []*workpb.Column {
+	typ := "VARCHAR"
+	if f == pb.Format_FORMAT_JSON {
+		typ = "JSON"
+	}
+	columns = slices.Clone(columns)
+	for i, c := range columns {
+		if slices.Contains(names, c.GetName()) {
+			columns[i] = &workpb.Column{Name: c.GetName(), Type: typ}
+		}
+	}
+	return columns
 }
 
 // typesSameInReaderAndDuckDB are the types for which the text reader and DuckDB produce identical Arrow columns.

@@ -32,7 +32,6 @@ var standaloneBenchmarks = []standaloneBenchmark{
 	{"leases", "empty batches, leased by a coordinator to three worker processes, against bare gRPC streams with the same messages (wanted: 0.30), and with a log in a synced folder against none (wanted: 0.80)", (*bench).measureLeaseThroughput},
 	{"scale", "the CPU time that a coordinator with a log spends on each lease, for 100 and 1,000 simulated workers with real gRPC connections and heartbeats; -size scales their number (wanted: 2,000 leases a second on one core)", (*bench).measureCoordinatorScale},
 	{"idle", "from the submission of a job until its batch runs, on an idle cluster (wanted: 0.6 ms with a log)", (*bench).measureIdleStartDelay},
-	{"small", "jobs of one batch, from their submission to their results (wanted: 200 a second over 20 connections, and p50 under 50 ms over one)", (*bench).measureSmallJobs},
 	{"peers", "small durable jobs from 64 clients, against River on PostgreSQL and asynq on Redis (wanted: 1.5 times River's rate), and a lone client's latency; see -older", (*bench).compareSmallJobsWithPeers},
 	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).measureBatchOverhead},
 	{"calls", "Python functions that wait, against the ideal time (wanted: 1.3 in 20 processes; 1.25 and 80 MB for async calls)", (*bench).measurePythonCalls},

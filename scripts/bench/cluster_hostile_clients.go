@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
@@ -171,4 +173,18 @@ func sendHostileRequest(client *api.Client, kind int) {
 			client.Result(within, job.GetId())
 		}
 	}
+}
+
+func runJobAndDiscardResult(ctx context.Context, client *api.Client, spec *pb.JobSpec) error {
+	job, err := client.Submit(ctx, spec, "", api.ReadOnce())
+	if err != nil {
+		return err
+	}
+	result, err := client.Result(ctx, job.GetId())
+	if err != nil {
+		return err
+	}
+	defer result.Close()
+	_, err = io.Copy(io.Discard, result)
+	return err
 }

@@ -3,7 +3,6 @@ package main
 import (
 	"bufio"
 	"context"
-	"debug/buildinfo"
 	"errors"
 	"fmt"
 	"os"
@@ -69,13 +68,10 @@ func (b *bench) compareSmallJobsWithPeers() error {
 	}
 
 	current := b.binaryPath("functions")
-	systems := []*smallJobSystem{{name: "Millrace", measure: func() (smallJobCosts, error) { return b.measureMillraceJobs(current, current) }}}
+	systems := []*smallJobSystem{{name: "Millrace", measure: func() (smallJobCosts, error) { return b.measureMillraceJobs(current) }}}
 	if b.olderBinary != "" {
-		older, err := b.olderSmallJobSystem()
-		if err != nil {
-			return err
-		}
-		systems = append(systems, older)
+		measure := func() (smallJobCosts, error) { return b.measureMillraceJobs(b.olderBinary) }
+		systems = append(systems, &smallJobSystem{name: "older Millrace", measure: measure})
 	}
 	for _, queue := range jobQueues {
 		setting, err := b.findFastestSetting(queue)
@@ -97,20 +93,6 @@ func (b *bench) compareSmallJobsWithPeers() error {
 	}
 	printSmallJobCosts(systems)
 	return nil
-}
-
-// olderSmallJobSystem returns the system that -older specifies. Only a build of scripts/bench/functions contains the
-// jobs' function, so any other binary runs just the coordinator.
-func (b *bench) olderSmallJobSystem() (*smallJobSystem, error) {
-	info, err := buildinfo.ReadFile(b.olderBinary)
-	if err != nil {
-		return nil, fmt.Errorf("-older: %w", err)
-	}
-	name, worker := "older coordinator", b.binaryPath("functions")
-	if strings.HasSuffix(info.Path, "/scripts/bench/functions") {
-		name, worker = "older Millrace", b.olderBinary
-	}
-	return &smallJobSystem{name: name, measure: func() (smallJobCosts, error) { return b.measureMillraceJobs(b.olderBinary, worker) }}, nil
 }
 
 // printSmallJobCosts prints each system's medians, and the median over the rounds of the first system's figure divided
@@ -194,7 +176,7 @@ func (b *bench) measureQueueJobs(queue jobQueue, setting string, jobCount int) (
 
 // measureMillraceJobs runs jobs on a new cluster with one worker. Both processes log at their default level, to
 // the file peers.log in the work directory.
-func (b *bench) measureMillraceJobs(coordinatorBinary, workerBinary string) (none smallJobCosts, _ error) {
+func (b *bench) measureMillraceJobs(binary string) (none smallJobCosts, _ error) {
 	c, err := b.newCluster()
 	if err != nil {
 		return none, err
@@ -207,11 +189,10 @@ func (b *bench) measureMillraceJobs(coordinatorBinary, workerBinary string) (non
 	}
 	defer c.logOutput.Close()
 
-	c.binaryPath = coordinatorBinary
+	c.binaryPath = binary
 	if err := c.startLeader("127.0.0.1:0", "127.0.0.1:0"); err != nil {
 		return none, fmt.Errorf("%w; see %s", err, c.logOutput.Name())
 	}
-	c.binaryPath = workerBinary
 	if err := c.addWorker("w1", "--slots", strconv.Itoa(peerClientCount)); err != nil {
 		return none, fmt.Errorf("%w; see %s", err, c.logOutput.Name())
 	}

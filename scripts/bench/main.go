@@ -51,7 +51,7 @@ func main() {
 	flag.Float64Var(&b.sizeFactor, "size", 1, "scale the inputs of comparisons by this `factor`")
 	flag.StringVar(&b.workDir, "folder", filepath.Join(os.TempDir(), "millrace-bench"), "the `folder` that keeps inputs between runs")
 	flag.DurationVar(&b.attackDuration, "crowded", 10*time.Second, "how long crowd lasts")
-	flag.StringVar(&b.olderBinary, "older", "", "an earlier millrace `binary`, with which driver and peers compare this one")
+	flag.StringVar(&b.olderBinary, "older", "", "an earlier `binary` to compare with: of cmd/millrace for driver, or of scripts/bench/functions for peers")
 	flag.StringVar(&b.sparkPython, "spark", "python3", "the `python` that has pyspark, for tpch1 and tpch10; empty to leave Spark out")
 	for name, pkg := range packagesByBinary {
 		flag.Func(name, "use this `binary` instead of building "+pkg, func(path string) (err error) {

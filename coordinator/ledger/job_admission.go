@@ -16,7 +16,6 @@ func (l *Ledger) checkSubmissionLimits(e *JobSubmitted) ResponseCode {
 	if !l.hasLiveJobCapacity(user) {
 		return ResponseLimitReached
 	}
-	l.recountJobMemoryIfDue()
 	usage := &l.jobMemory
 	if l.isPinned(&state.Job{Settings: e.Settings}) &&
 		!model.FairShareAllows(usage.pinnedJobsByUser[user], usage.totalPinnedJobs, 1, int64(l.cfg.MaxLiveJobs)) {
@@ -67,48 +66,75 @@ func submissionBytes(s *facts.JobSettings, spec, uploads []byte) int64 {
 
 // jobMemoryUsage estimates the memory that jobs use, per user and in total. All plans together count for at most half
 // of MaxJobMemoryBytes, because users can't control the size of a plan.
+//
+// The totals are updated after each fact, so that admitting a job never has to visit the other jobs.
 type jobMemoryUsage struct {
+	chargesByJob                         map[model.JobID]jobMemoryCharge
 	submissionBytesByUser                map[string]int64
 	totalSubmissionBytes, totalPlanBytes int64
-	nextRecountAt                        model.Time
 
 	// These fields count the jobs that have their own retention or an unread result, per user and in total.
 	pinnedJobsByUser map[string]int64
 	totalPinnedJobs  int64
 }
 
-func newJobMemoryUsage(nextRecountAt model.Time) jobMemoryUsage {
+// jobMemoryCharge is what one job contributes to a jobMemoryUsage.
+type jobMemoryCharge struct {
+	user                       string
+	submissionBytes, planBytes int64
+	isPinned                   bool
+}
+
+func newJobMemoryUsage() jobMemoryUsage {
 	return jobMemoryUsage{
+		chargesByJob:          map[model.JobID]jobMemoryCharge{},
 		submissionBytesByUser: map[string]int64{},
 		pinnedJobsByUser:      map[string]int64{},
-		nextRecountAt:         nextRecountAt,
 	}
 }
 
-func (l *Ledger) recountJobMemoryIfDue() {
-	if l.now < l.jobMemory.nextRecountAt {
+// recountJob replaces a job's charge by its current one. A job that doesn't exist has none.
+func (u *jobMemoryUsage) recountJob(s *state.State, id model.JobID) {
+	previous := u.chargesByJob[id]
+	job := s.Job(id)
+	if job == nil {
+		delete(u.chargesByJob, id)
+		u.adjustTotals(previous, -1)
 		return
 	}
-	l.jobMemory = newJobMemoryUsage(l.now.Add(minJobScanInterval))
-	for _, job := range l.state.Jobs {
-		l.jobMemory.adjustForJob(job, 1)
-		if last := l.state.LastCommit(job); last != nil {
-			l.jobMemory.charge(job.Settings.User, int64(len(last.Head)+len(last.Base)))
-		}
+
+	current := jobMemoryCharge{
+		user:            job.Settings.User,
+		submissionBytes: submissionBytes(job.Settings, job.EncodedSpec, job.EncodedUploads) + job.StreamMemoryBytes(),
+		planBytes:       job.PlanMemoryBytes(),
+		isPinned:        hasRetentionOrUnreadResult(job),
+	}
+	if last := s.LastCommit(job); last != nil {
+		current.submissionBytes += int64(len(last.Head) + len(last.Base))
+	}
+	if current != previous {
+		u.chargesByJob[id] = current
+		u.adjustTotals(previous, -1)
+		u.adjustTotals(current, 1)
 	}
 }
 
-func (u *jobMemoryUsage) charge(user string, bytes int64) {
-	u.submissionBytesByUser[user] += bytes
-	u.totalSubmissionBytes += bytes
+// adjustTotals adds a charge to the totals if sign is 1, and subtracts it if sign is -1.
+func (u *jobMemoryUsage) adjustTotals(c jobMemoryCharge, sign int64) {
+	u.totalSubmissionBytes += sign * c.submissionBytes
+	u.totalPlanBytes += sign * c.planBytes
+	addToUserTotal(u.submissionBytesByUser, c.user, sign*c.submissionBytes)
+	if c.isPinned {
+		u.totalPinnedJobs += sign
+		addToUserTotal(u.pinnedJobsByUser, c.user, sign)
+	}
 }
 
-// adjustForJob adds a job's memory to the totals if sign is 1, and subtracts it if sign is -1.
-func (u *jobMemoryUsage) adjustForJob(job *state.Job, sign int64) {
-	u.charge(job.Settings.User, sign*(submissionBytes(job.Settings, job.EncodedSpec, job.EncodedUploads)+job.StreamMemoryBytes()))
-	u.totalPlanBytes += sign * job.PlanMemoryBytes()
-	if hasRetentionOrUnreadResult(job) {
-		u.pinnedJobsByUser[job.Settings.User] += sign
-		u.totalPinnedJobs += sign
+// addToUserTotal changes a user's total, and keeps no entry for 0.
+func addToUserTotal(totals map[string]int64, user string, delta int64) {
+	if total := totals[user] + delta; total != 0 {
+		totals[user] = total
+	} else {
+		delete(totals, user)
 	}
 }

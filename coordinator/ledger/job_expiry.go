@@ -20,8 +20,7 @@ import (
 // A pinned job is never pruned. A job is pinned if it has set its own retention, or until a client has read its outcome.
 // The ledger bounds the pinned jobs by refusing new ones instead (job_admission.go).
 
-// minJobScanInterval is the shortest interval between two scans of all jobs. Such a scan recounts the jobs' memory, or
-// expires jobs.
+// minJobScanInterval is the shortest interval between two searches for expired jobs.
 const minJobScanInterval = 100 * time.Millisecond
 
 // retentionCheckInterval is how often the ledger checks whether an ended job must still be kept for its bookmark or for
@@ -177,7 +176,6 @@ func (l *Ledger) adjustPrunableJobCount(job *state.Job, delta int) {
 
 // forgetJob removes an ended job from the state. This is announced once it is durable.
 func (l *Ledger) forgetJob(job *state.Job) {
-	l.jobMemory.adjustForJob(job, -1)
 	l.adjustPrunableJobCount(job, -1)
 	delete(l.readerCountByJob, job.ID)
 	delete(l.bottlenecksByJob, job.ID)
@@ -229,12 +227,10 @@ func (l *Ledger) stopAwaitingReader(job *state.Job, readers *facts.HasReadersSet
 	l.logUnpinningFact(job, readers)
 }
 
-// logUnpinningFact logs a fact that may unpin an ended job, and updates the counts of pinned and prunable jobs.
+// logUnpinningFact logs a fact that may unpin an ended job, and updates the count of prunable jobs.
 func (l *Ledger) logUnpinningFact(job *state.Job, f state.Fact) {
-	l.jobMemory.adjustForJob(job, -1)
 	l.adjustPrunableJobCount(job, -1)
 	l.logFact(f)
-	l.jobMemory.adjustForJob(job, 1)
 	l.adjustPrunableJobCount(job, 1)
 }
 

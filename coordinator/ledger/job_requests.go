@@ -51,7 +51,6 @@ func (l *Ledger) handleJobSubmitted(e JobSubmitted) *Response {
 	job := l.startJob(l.state.Job(l.state.LastJobID))
 	job.firstStepResourceNeeds = e.FirstStepNeeds
 	job.shape = e.Shape
-	l.jobMemory.adjustForJob(job.Job, 1)
 	l.notifyJobChanged(job.ID)
 	return &Response{Job: job.ID}
 }
@@ -119,7 +118,6 @@ func (l *Ledger) handleJobRemoved(e JobRemoved) ResponseCode {
 
 // handleJobRetried makes an ended job live again, with the changes of the request's revision, if it has one.
 func (l *Ledger) handleJobRetried(e JobRetried) ResponseCode {
-	l.recountJobMemoryIfDue()
 	job := l.state.Job(e.Job)
 	switch {
 	case job == nil:
@@ -138,9 +136,8 @@ func (l *Ledger) handleJobRetried(e JobRetried) ResponseCode {
 		return ResponseLimitReached
 	}
 
-	// Reopening can pin the job, change its size and replace its stages, so look at these before the fact is applied.
+	// Reopening can pin the job and replace its stages, so look at these before the fact is applied.
 	l.adjustPrunableJobCount(job, -1)
-	l.jobMemory.adjustForJob(job, -1)
 	oldStages := job.Stages
 	l.logFact(&facts.JobReopened{
 		At: int64(l.now), Job: uint64(e.Job), Revision: e.Revision, DiscardFailedRetry: e.DiscardFailedRetry,
@@ -149,7 +146,6 @@ func (l *Ledger) handleJobRetried(e JobRetried) ResponseCode {
 	if job.Phase == state.PhasePlanning { // the job starts from the beginning
 		l.dropOutputsOfStages(oldStages)
 	}
-	l.jobMemory.adjustForJob(job, 1)
 
 	delete(l.bottlenecksByJob, job.ID)
 	l.startJob(job)

@@ -20,9 +20,7 @@ func (l *Ledger) handleJobUpdated(e JobUpdated) ResponseCode {
 		return ResponseMemoryFull
 	}
 
-	l.jobMemory.adjustForJob(job.Job, -1)
 	l.logFact(&facts.JobRevised{Job: uint64(e.Job), Revision: e.Revision})
-	l.jobMemory.adjustForJob(job.Job, 1)
 
 	job.shape = "" // the spec has changed
 	l.reviseFairShare(job)

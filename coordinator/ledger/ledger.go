@@ -130,7 +130,7 @@ func newEmptyLedger(cfg Config, s *state.State, log model.LogID, term model.Term
 		activeUnqueuedJobs:          map[*job]bool{},
 		jobsWithLocalOutputs:        map[*job]bool{},
 		jobsWithFailedAttempts:      map[model.JobID]bool{},
-		jobMemory:                   newJobMemoryUsage(0),
+		jobMemory:                   newJobMemoryUsage(),
 		waitingSubmissionCountByJob: map[model.JobID]int{},
 		termStartedAt:               at,
 		readerCountByJob:            map[model.JobID]int{},
@@ -164,6 +164,7 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 
 	// Rebuild the volatile state of the jobs.
 	for _, job := range s.Jobs {
+		l.jobMemory.recountJob(s, job.ID)
 		if job.Phase.HasEnded() {
 			l.scheduleJobExpiry(l.defaultJobExpiry(job))
 			l.endedJobs.add(job)
@@ -262,6 +263,7 @@ func (l *Ledger) logFact(f state.Fact) {
 	}
 	l.decision.Facts = append(l.decision.Facts, f)
 	l.addFactToCounters(f)
+	l.jobMemory.recountJob(l.state, l.state.JobChangedBy(f))
 }
 
 // emit adds an order that the shell carries out at once.

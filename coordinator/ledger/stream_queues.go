@@ -155,7 +155,6 @@ func (l *Ledger) AreDeadLettersFull(job *state.Job) bool {
 // refusal if the job's owner doesn't have memoryBytes left, and deletes data that is not logged.
 func (l *Ledger) admitQueueEntry(response *Response, data *workpb.Output, memoryBytes int) bool {
 	if response.IsNewlyAccepted() && memoryBytes > 0 {
-		l.recountJobMemoryIfDue()
 		if !l.hasMemoryCapacity(l.state.Job(response.Job).Settings.User, int64(memoryBytes)) {
 			response.Code = ResponseMemoryFull
 		}

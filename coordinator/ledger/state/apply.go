@@ -25,6 +25,19 @@ func (s *State) Apply(f Fact) error {
 	return nil
 }
 
+// JobChangedBy returns the job that the most recently applied fact is about, or 0 if it is about none.
+func (s *State) JobChangedBy(f Fact) model.JobID {
+	switch f := f.(type) {
+	case *facts.JobAdded:
+		return s.LastJobID
+	case interface{ GetJob() uint64 }:
+		return model.JobID(f.GetJob())
+	case interface{ GetRange() *pb.Range }:
+		return model.JobID(f.GetRange().GetJob())
+	}
+	return 0
+}
+
 func (s *State) applyFact(f Fact) error {
 	switch f := f.(type) {
 	case *facts.TermBegan:

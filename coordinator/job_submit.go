@@ -179,6 +179,8 @@ func (l *leader) submitToLedger(
 
 		l.jobOwners.Store(ledgerResponse.Job, ownershipFromSettings(submission.Settings))
 		if wait != nil && submission.Settings.SpecOverflow == nil {
+			jobID := l.idCodec.format(ledgerResponse.Job)
+			l.dispatcher.WhenFactsDurableUnhurried(func() { l.c.admissionGate.AuditWaitingSubmission(ctx, jobID) })
 			wait.begin(ledgerResponse.Job)
 			return &pb.SubmitJobResponse{}, nil
 		}

@@ -83,6 +83,7 @@ func (w *submissionWait) submitAndAwait(ctx context.Context, s *jobService, r *p
 		return response, err
 	}
 	if response.Job != nil { // the job existed, or needed further steps, so the wait has not begun with the submission
+		l.c.admissionGate.AuditWaitingSubmission(ctx, response.Job.GetId())
 		id, err := l.idCodec.parse(response.Job.GetId())
 		if err != nil {
 			return nil, err

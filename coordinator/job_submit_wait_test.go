@@ -3,7 +3,11 @@ package coordinator
 import (
 	"context"
 	"fmt"
+	"log/slog"
+	"regexp"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -356,6 +360,64 @@ func TestSubmitWait_FullMemoryDelaysOnlyNewWaitingSubmissions(t *testing.T) {
 			t.Errorf("Run returned %v", got)
 		}
 	})
+}
+
+// A job continues if its call breaks or its leader dies, so its audit line can't wait for the end of the call.
+func TestSubmitWait_IsAuditedOnceJobIsDurable(t *testing.T) {
+	var lines syncedLog
+	withCoordinator(t, Config{HasDurableLog: true, Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *testCoordinator) {
+		wantAudited := func(when string, ids ...string) {
+			t.Helper()
+			synctest.Wait()
+			var got []string
+			for _, match := range regexp.MustCompile(`call=SubmitJob what=(\S+) .*result=(\S+)`).FindAllStringSubmatch(lines.String(), -1) {
+				got = append(got, strings.TrimSuffix(match[1]+" "+match[2], " OK"))
+			}
+			if !slices.Equal(got, ids) {
+				t.Errorf("%s, the audit log has the submissions %q, want %q", when, got, ids)
+			}
+		}
+		f := w.attach("w1", 1)
+		request := newWaitingRequest("")
+		request.Key = "k"
+
+		ctx, cancel := context.WithCancel(w.ctx)
+		w.submitAsync(ctx, request)
+		wantAudited("before the job is durable")
+		time.Sleep(time.Second)
+		id := must.Get(w.client.GetByKey(w.ctx, request.Key, "")).GetId()
+		wantAudited("while the call waits", id)
+		cancel()
+		wantAudited("after the call has broken off", id)
+
+		must.Get(w.client.Cancel(w.ctx, id, ""))
+		done := w.submitAsync(w.ctx, request)
+		time.Sleep(time.Second)
+		wantAudited("while a call waits for the retry that it has started", id, id)
+		f.finishNextJob("a\n")
+		w.wantResult(<-done, "a\n")
+
+		quick := f.runWaiting(newWaitingRequest("r"), "b\n").GetJob().GetId()
+		wantAudited("after a job that shares a log entry with its end", id, id, quick)
+	})
+}
+
+// syncedLog collects the lines of a logger, and can be read while the logger is in use.
+type syncedLog struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func (l *syncedLog) Write(p []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text.Write(p)
+}
+
+func (l *syncedLog) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text.String()
 }
 
 func TestSubmitWait_CountsAsWatcher(t *testing.T) {

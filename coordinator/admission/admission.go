@@ -123,6 +123,7 @@ type admittedCall struct {
 	mayWaitForJob bool
 	charge        *callCharge   // nil for methods that only workers and coordinators may call
 	provenTerm    atomic.Uint64 // see ProvenTerm
+	isAudited     atomic.Bool   // see AuditWaitingSubmission
 }
 
 // MayWaitForJob reports whether ctx belongs to a call that may wait for a job. A submission with a large request may

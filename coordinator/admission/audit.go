@@ -69,6 +69,16 @@ func (g *Gate) writeAuditLog(ctx context.Context, method string, request, respon
 		"who", caller, "call", path.Base(method), "what", subject, "from", remoteAddress(ctx), "result", result)
 }
 
+// AuditWaitingSubmission logs an accepted submission whose call goes on to wait for its job, in place of the line at the
+// end of the call. The job continues if the call breaks or the leader dies, and that line would then lack the job's ID,
+// or never be written. The call may have ended already.
+func (g *Gate) AuditWaitingSubmission(ctx context.Context, jobID string) {
+	if call, ok := ctx.Value(admittedCallKey{}).(*admittedCall); ok {
+		call.isAudited.Store(true)
+	}
+	g.writeAuditLog(ctx, pb.JobService_SubmitJob_FullMethodName, nil, &pb.SubmitJobResponse{Job: &pb.Job{Id: jobID}}, nil)
+}
+
 // auditedStream is a stream that keeps its response for the audit log.
 type auditedStream struct {
 	grpc.ServerStream

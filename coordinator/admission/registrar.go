@@ -75,7 +75,7 @@ func (g *Gate) gateUnaryHandler(method string, handle grpc.MethodHandler) grpc.M
 			return reader.readRequest(receive, m)
 		}
 		response, err := handle(server, ctxWithReservation, readRequest, next)
-		if isMutatingMethod[method] {
+		if isMutatingMethod[method] && !reader.isAudited.Load() {
 			g.writeAuditLog(ctx, method, request, response, err)
 		}
 

@@ -123,6 +123,11 @@ func (d *Dispatcher) WhenDurable(f func()) { d.deferOrder(f, true) }
 // entry unless there are new facts. If another coordinator has taken over, the state that f sees is old, but true.
 func (d *Dispatcher) WhenFactsDurable(f func()) { d.deferOrder(f, false) }
 
+// WhenFactsDurableUnhurried is like WhenFactsDurable, for a function that nobody awaits. It lets the entry linger.
+func (d *Dispatcher) WhenFactsDurableUnhurried(f func()) { d.deferOrder(unhurriedCallback(f), false) }
+
+type unhurriedCallback func()
+
 func (d *Dispatcher) deferOrder(order ledger.Order, needsProof bool) {
 	d.unflushedOrders = append(d.unflushedOrders, order)
 	d.needsProof = d.needsProof || needsProof
@@ -138,7 +143,7 @@ func (d *Dispatcher) isAwaited(order ledger.Order) bool {
 		return d.shell.IsJobFollowed(o.Job)
 	case ledger.AnnounceJobForgotten:
 		return d.shell.IsJobFollowed(o.Job)
-	case ledger.DropStageOutputs, ledger.DropObjects, ledger.DropLocalOutputs, ledger.DropShuffleCopy:
+	case ledger.DropStageOutputs, ledger.DropObjects, ledger.DropLocalOutputs, ledger.DropShuffleCopy, unhurriedCallback:
 		return false
 	}
 	return true
@@ -211,6 +216,9 @@ func (d *Dispatcher) IsJobEndAwaitingLog(id model.JobID) bool {
 }
 
 func (d *Dispatcher) runDeferredOrder(order ledger.Order) {
+	if f, ok := order.(unhurriedCallback); ok {
+		order = (func())(f)
+	}
 	if f, ok := order.(func()); ok {
 		f()
 	} else {

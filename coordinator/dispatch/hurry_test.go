@@ -16,6 +16,7 @@ func TestHurry_OnlyIfSomebodyAwaitsTheEntry(t *testing.T) {
 		isAwaited bool
 	}{
 		"nothing":                   {func(*slowLeader) {}, false},
+		"an unhurried callback":     {func(s *slowLeader) { s.WhenFactsDurableUnhurried(func() {}) }, false},
 		"a deletion":                {deferOrder(ledger.DropObjects{}), false},
 		"an unseen change":          {deferOrder(ledger.NotifyJobChanged{Job: otherJob}), false},
 		"an unseen expiry":          {deferOrder(ledger.AnnounceJobForgotten{Job: otherJob}), false},

@@ -165,8 +165,8 @@ const (
 	grpcStreamWorkers = 128
 )
 
-// CredentialsOption returns the option that gives this coordinator's gRPC server its credentials. It must follow
-// ServerOptions.
+// CredentialsOption returns the option that gives this coordinator's gRPC server its credentials, which are nil
+// if it authenticates nobody. A server without this option works too, but admits fewer waiting calls at once.
 func (c *Coordinator) CredentialsOption(creds credentials.TransportCredentials) grpc.ServerOption {
 	return grpc.Creds(c.admissionGate.MeterCredentials(creds))
 }

@@ -104,7 +104,7 @@ func newTestCoordinator(t testing.TB, net *fakeNetwork, config Config) *testCoor
 			}
 		}
 	}
-	server := grpc.NewServer(c.ServerOptions()...)
+	server := grpc.NewServer(append(c.ServerOptions(), c.CredentialsOption(nil))...)
 	c.Register(server)
 	listener := bufconn.Listen(1 << 20)
 	net.listeners.Store(config.Address, listener)

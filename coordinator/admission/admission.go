@@ -76,13 +76,12 @@ func New(logger *slog.Logger, maxMemoryBytes int64) *Gate {
 }
 
 // ServerOptions returns gRPC server options that check each call before its request is read. The server that is passed
-// to NewRegistrar must be created with them. If the server has credentials, pass them through MeterCredentials.
+// to NewRegistrar must be created with them, and should get its credentials from MeterCredentials.
 func (g *Gate) ServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(rawproto.Codec()),
 		grpc.MaxRecvMsgSize(readPermitBytes),
 		grpc.StatsHandler(statsHandler{}),
-		grpc.Creds(g.MeterCredentials(nil)),
 		grpc.InTapHandle(g.admitCallAtHeaders),
 	}
 }

@@ -37,7 +37,7 @@ type gatedServer struct {
 func withGatedServer(t *testing.T, memory int64, test func(t *testing.T, g *gatedServer)) {
 	synctest.Test(t, func(t *testing.T) {
 		g := &gatedServer{t: t, gate: New(slog.New(slog.DiscardHandler), memory)}
-		g.server = grpc.NewServer(g.gate.ServerOptions()...)
+		g.server = grpc.NewServer(append(g.gate.ServerOptions(), grpc.Creds(g.gate.MeterCredentials(nil)))...)
 		pb.RegisterJobServiceServer(g.gate.NewRegistrar(g.server), g)
 		reflection.Register(g.gate.NewRegistrar(g.server))
 		defer g.server.Stop()

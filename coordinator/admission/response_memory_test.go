@@ -63,7 +63,7 @@ func TestResponseMemory_HeldUntilReadOrDisconnect(t *testing.T) {
 
 func testUnreadResponsesHoldMemory(t *testing.T) {
 	gate := New(slog.New(slog.DiscardHandler), 8*responseBytes)
-	server := grpc.NewServer(gate.ServerOptions()...)
+	server := grpc.NewServer(append(gate.ServerOptions(), grpc.Creds(gate.MeterCredentials(nil)))...)
 	workpb.RegisterPlanServiceServer(gate.NewRegistrar(server), largeResponseService{})
 	pb.RegisterJobServiceServer(gate.NewRegistrar(server), largeResponseService{})
 	listener := bufconn.Listen(1 << 10)

@@ -82,7 +82,7 @@ func (b *bench) serveInProcess(coord *coordinator.Coordinator, register func(*gr
 	if err != nil {
 		return nil, err
 	}
-	server := grpc.NewServer(coord.ServerOptions()...)
+	server := grpc.NewServer(append(coord.ServerOptions(), coord.CredentialsOption(nil))...)
 	register(server)
 	go server.Serve(listener)
 	c, err := b.newCluster()

@@ -221,7 +221,7 @@ func Start(config Config) (*Cluster, error) {
 	c.coordinator = coord
 	c.store = config.Store
 
-	c.server = grpc.NewServer(coord.ServerOptions()...)
+	c.server = grpc.NewServer(append(coord.ServerOptions(), coord.CredentialsOption(nil))...)
 	coord.Register(c.server)
 	c.startComponent("coordinator", func() error { return coord.Run(c.lifetimeCtx) })
 	c.startComponent("server", func() error { return c.server.Serve(c.listener) })

@@ -63,7 +63,7 @@ func WithCluster(ctx context.Context, objects store.Store, use func(*Cluster) er
 	}
 
 	// Connect a client through an in-memory listener.
-	server := grpc.NewServer(coord.ServerOptions()...)
+	server := grpc.NewServer(append(coord.ServerOptions(), coord.CredentialsOption(nil))...)
 	listener := bufconn.Listen(1 << 20)
 	coord.Register(server)
 	conn, err := grpc.NewClient("passthrough:///busy", grpc.WithTransportCredentials(insecure.NewCredentials()),

@@ -41,7 +41,7 @@ func (c meteringCredentials) ServerHandshake(raw net.Conn) (net.Conn, credential
 		meter: &connMeter{budget: c.gate.unreadRequestMemory, calls: map[*callCharge]struct{}{}},
 	}
 	c.gate.metersByLocalAddr.Store(metered.localAddr, metered.meter)
-	return withPooledReads(metered), info, nil
+	return metered, info, nil
 }
 
 // uniqueAddr returns a new pointer for an address, so that it can identify a connection. A TCP address keeps its type.

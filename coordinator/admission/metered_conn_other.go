@@ -1,7 +1,0 @@
-//go:build !unix
-
-package admission
-
-import "net"
-
-func withPooledReads(c *meteredConn) net.Conn { return c }

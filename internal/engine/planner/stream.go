@@ -573,7 +573,8 @@ func (b *stageBuilder) decodeStreamSource(ctx context.Context, query string, spl
 	// which JSON objects must be checked for unknown fields. With a window, pruneWindowedColumns does the former.
 	step := lastOf(b.ensureStage().GetSteps()).GetSql()
 	if split.StreamGrouping.Window == nil {
-		if step.Unread, err = sqlsplit.UnreadColumns(ctx, b.sqlEngine, query, in); err != nil {
+		step.Unread, err = sqlsplit.UnreadColumns(ctx, b.sqlEngine, query, in)
+		if err != nil {
 			return err
 		}
 	}

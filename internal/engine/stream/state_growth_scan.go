@@ -35,13 +35,14 @@ func (d *driver) mayGrow() bool {
 
 // decodedColumns describes how the first step reads the input. The results are nil if the step takes the text itself.
 func (st *statelessSteps) decodedColumns() (closed []string, columns []*workpb.Column) {
-	for _, step := range slices.Concat(st.plan.GetRows(), st.plan.GetPartial()) {
-		if query := step.GetSql(); query != nil {
-			return query.GetMembers(), query.GetColumns()
-		}
-		return step.GetRead().GetMembers(), step.GetRead().GetColumns()
+	steps := slices.Concat(st.plan.GetRows(), st.plan.GetPartial())
+	if len(steps) == 0 {
+		return nil, nil
 	}
-	return nil, nil
+	if query := steps[0].GetSql(); query != nil {
+		return query.GetMembers(), query.GetColumns()
+	}
+	return steps[0].GetRead().GetMembers(), steps[0].GetRead().GetColumns()
 }
 
 // columnGrowth returns the rules by which the given columns of the input grow.

@@ -112,6 +112,12 @@ func (w *submissionWait) begin(id model.JobID) {
 // because the wait never began. It runs on the event loop.
 func (w *submissionWait) abandon() bool {
 	l := w.leader
+	if !slices.Contains(l.waitingSubmissions[w.job], w) {
+		return false
+	}
+	// Stay registered during this step, because it first runs the timers that are due, which may end the job and answer.
+	l.applyEvent(ledger.SubmissionWaitAbandoned{Job: w.job})
+
 	waits := l.waitingSubmissions[w.job]
 	i := slices.Index(waits, w)
 	switch {
@@ -122,7 +128,6 @@ func (w *submissionWait) abandon() bool {
 	default:
 		l.waitingSubmissions[w.job] = slices.Delete(waits, i, i+1)
 	}
-	l.applyEvent(ledger.SubmissionWaitAbandoned{Job: w.job})
 	return true
 }
 

@@ -52,16 +52,15 @@ func (l *leader) beginSubmissionWait(e ledger.JobSubmitted, response ledger.Resp
 	l.stepIfLeader(ledger.SubmissionWaitBegan{Job: id, User: e.Settings.User, Key: e.Key})
 
 	l.scheduleInProcess(l.w.randDuration(0, maxSubmissionWait), func() {
-		i := slices.Index(l.submissionWaitsByJob[id], wait)
-		if l.leader != l || i < 0 {
+		if l.leader != l || !slices.Contains(l.submissionWaitsByJob[id], wait) {
 			return
 		}
 		if job := l.ledger.State().Job(id); job == nil || job.Phase.HasEnded() {
 			l.w.checker.reportViolation("a submission still waits for job %d, which has ended", id)
 		}
-		l.submissionWaitsByJob[id] = slices.Delete(l.submissionWaitsByJob[id], i, i+1)
-		l.stepIfLeader(ledger.SubmissionWaitAbandoned{Job: id})
-		if l.leader == l {
+		l.stepIfLeader(ledger.SubmissionWaitAbandoned{Job: id}) // a timer of this step may still answer the call
+		if i := slices.Index(l.submissionWaitsByJob[id], wait); l.leader == l && i >= 0 {
+			l.submissionWaitsByJob[id] = slices.Delete(l.submissionWaitsByJob[id], i, i+1)
 			l.whenDurable(wait.reply)
 		}
 	})

@@ -20,8 +20,8 @@ def is_retryable(error):
     status, info = rpc_status.from_call(error), ErrorInfo()
     details = status.details if status else []
     is_from_coordinator = any(detail.Unpack(info) and info.domain == "millrace" for detail in details)
-    is_busy = any(detail.Is(RetryInfo.DESCRIPTOR) for detail in details)
-    return error.code() == grpc.StatusCode.UNAVAILABLE or is_busy or not is_from_coordinator
+    is_temporary = error.code() == grpc.StatusCode.UNAVAILABLE or any(d.Is(RetryInfo.DESCRIPTOR) for d in details)
+    return is_temporary or not is_from_coordinator
 
 def on_leader(call):
     for _ in range(120):  # a new connection lets a load balancer choose again

@@ -17,8 +17,7 @@ options = [("grpc.service_config", json.dumps(config)), ("grpc.keepalive_time_ms
            ("grpc.http2.ping_timeout_ms", 5_000), ("grpc.http2.max_pings_without_data", 0)]
 
 def is_retryable(error):
-    status, info = rpc_status.from_call(error), ErrorInfo()
-    details = status.details if status else []
+    details, info = getattr(rpc_status.from_call(error), "details", []), ErrorInfo()
     is_from_coordinator = any(detail.Unpack(info) and info.domain == "millrace" for detail in details)
     is_temporary = error.code() == grpc.StatusCode.UNAVAILABLE or any(d.Is(RetryInfo.DESCRIPTOR) for d in details)
     return is_temporary or not is_from_coordinator

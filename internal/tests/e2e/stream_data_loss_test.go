@@ -107,7 +107,8 @@ func TestStream_RetryResumesOnCluster(t *testing.T) {
 	s.awaitCaughtUp()
 	s.runShell("echo oops >> p/in/a.csv")
 	s.awaitJobEnd(id, "failed")
-	later := s.submitAsync("--sql", "SELECT 1 FROM input", "--all-text", "p/in/a.csv")
+	// The later job writes to a folder, because an unread result would be kept beyond --keep-for.
+	later := s.submitAsync("--sql", "SELECT 1 FROM input", "--all-text", "-o", "p/later/", "p/in/a.csv")
 	s.eventually("the later job has expired", func() bool { return strings.Contains(s.run("get", later).stderr, "not kept") })
 
 	s.appendRecord()

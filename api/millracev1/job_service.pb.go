@@ -102,6 +102,64 @@ func (JobState) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{0}
 }
 
+// ValueEncoding says how the bytes of an item or a value are to be read. It lets a caller and a function agree on,
+// for example, whether 123 is a number or a string, without knowing each other's types.
+type ValueEncoding int32
+
+const (
+	// The receiver's type decides.
+	ValueEncoding_VALUE_ENCODING_UNSPECIFIED ValueEncoding = 0
+	// Any bytes, such as an image.
+	ValueEncoding_VALUE_ENCODING_BYTES ValueEncoding = 1
+	// A string, without quotes.
+	ValueEncoding_VALUE_ENCODING_TEXT ValueEncoding = 2
+	// One JSON value.
+	ValueEncoding_VALUE_ENCODING_JSON ValueEncoding = 3
+)
+
+// Enum value maps for ValueEncoding.
+var (
+	ValueEncoding_name = map[int32]string{
+		0: "VALUE_ENCODING_UNSPECIFIED",
+		1: "VALUE_ENCODING_BYTES",
+		2: "VALUE_ENCODING_TEXT",
+		3: "VALUE_ENCODING_JSON",
+	}
+	ValueEncoding_value = map[string]int32{
+		"VALUE_ENCODING_UNSPECIFIED": 0,
+		"VALUE_ENCODING_BYTES":       1,
+		"VALUE_ENCODING_TEXT":        2,
+		"VALUE_ENCODING_JSON":        3,
+	}
+)
+
+func (x ValueEncoding) Enum() *ValueEncoding {
+	p := new(ValueEncoding)
+	*p = x
+	return p
+}
+
+func (x ValueEncoding) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ValueEncoding) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_job_service_proto_enumTypes[1].Descriptor()
+}
+
+func (ValueEncoding) Type() protoreflect.EnumType {
+	return &file_millrace_v1_job_service_proto_enumTypes[1]
+}
+
+func (x ValueEncoding) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ValueEncoding.Descriptor instead.
+func (ValueEncoding) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{1}
+}
+
 // Job is the status of one job.
 type Job struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4496,6 +4554,200 @@ func (x *Column) GetType() string {
 	return ""
 }
 
+// CallRequest has the items for a function.
+type CallRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The function's name, as in `millrace workers`.
+	Function string `protobuf:"bytes,1,opt,name=function,proto3" json:"function,omitempty"`
+	// The function's arguments: at most 1,000 items, with 3 MiB in all.
+	Items [][]byte `protobuf:"bytes,2,rep,name=items,proto3" json:"items,omitempty"`
+	// Use only workers that have all these labels.
+	WorkerLabels map[string]string `protobuf:"bytes,3,rep,name=worker_labels,json=workerLabels,proto3" json:"worker_labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The caller's name, as in SubmitJobRequest.user.
+	User string `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`
+	// What the items are. If it is unspecified, a function that takes bytes or a string receives the items
+	// unchanged, and any other function decodes them as JSON.
+	Encoding      ValueEncoding `protobuf:"varint,5,opt,name=encoding,proto3,enum=millrace.v1.ValueEncoding" json:"encoding,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CallRequest) Reset() {
+	*x = CallRequest{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CallRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CallRequest) ProtoMessage() {}
+
+func (x *CallRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CallRequest.ProtoReflect.Descriptor instead.
+func (*CallRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *CallRequest) GetFunction() string {
+	if x != nil {
+		return x.Function
+	}
+	return ""
+}
+
+func (x *CallRequest) GetItems() [][]byte {
+	if x != nil {
+		return x.Items
+	}
+	return nil
+}
+
+func (x *CallRequest) GetWorkerLabels() map[string]string {
+	if x != nil {
+		return x.WorkerLabels
+	}
+	return nil
+}
+
+func (x *CallRequest) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *CallRequest) GetEncoding() ValueEncoding {
+	if x != nil {
+		return x.Encoding
+	}
+	return ValueEncoding_VALUE_ENCODING_UNSPECIFIED
+}
+
+// CallResponse answers Call.
+type CallResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One outcome for each item, in the order of the request.
+	Outcomes      []*CallOutcome `protobuf:"bytes,1,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CallResponse) Reset() {
+	*x = CallResponse{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CallResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CallResponse) ProtoMessage() {}
+
+func (x *CallResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CallResponse.ProtoReflect.Descriptor instead.
+func (*CallResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *CallResponse) GetOutcomes() []*CallOutcome {
+	if x != nil {
+		return x.Outcomes
+	}
+	return nil
+}
+
+// CallOutcome is what a function has returned for one item. The outcomes of a response have at most 3 MiB in
+// all, and the largest values fail their items if they don't fit.
+type CallOutcome struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A Python function returns one value, whereas a Go function may emit any number. Empty if the item failed.
+	Values [][]byte `protobuf:"bytes,1,rep,name=values,proto3" json:"values,omitempty"`
+	// Set if the item failed. Its `detail` has the traceback or the stack.
+	Failure *Failure `protobuf:"bytes,2,opt,name=failure,proto3" json:"failure,omitempty"`
+	// What the values are: bytes or text if the function's result has that type, and otherwise JSON.
+	Encoding      ValueEncoding `protobuf:"varint,3,opt,name=encoding,proto3,enum=millrace.v1.ValueEncoding" json:"encoding,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CallOutcome) Reset() {
+	*x = CallOutcome{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CallOutcome) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CallOutcome) ProtoMessage() {}
+
+func (x *CallOutcome) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CallOutcome.ProtoReflect.Descriptor instead.
+func (*CallOutcome) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{58}
+}
+
+func (x *CallOutcome) GetValues() [][]byte {
+	if x != nil {
+		return x.Values
+	}
+	return nil
+}
+
+func (x *CallOutcome) GetFailure() *Failure {
+	if x != nil {
+		return x.Failure
+	}
+	return nil
+}
+
+func (x *CallOutcome) GetEncoding() ValueEncoding {
+	if x != nil {
+		return x.Encoding
+	}
+	return ValueEncoding_VALUE_ENCODING_UNSPECIFIED
+}
+
 var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
@@ -4852,7 +5104,22 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"tailSha256\"0\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04type\x18\x02 \x01(\tR\x04type*\xc8\x01\n" +
+	"\x04type\x18\x02 \x01(\tR\x04type\"\x9d\x02\n" +
+	"\vCallRequest\x12\x1a\n" +
+	"\bfunction\x18\x01 \x01(\tR\bfunction\x12\x14\n" +
+	"\x05items\x18\x02 \x03(\fR\x05items\x12O\n" +
+	"\rworker_labels\x18\x03 \x03(\v2*.millrace.v1.CallRequest.WorkerLabelsEntryR\fworkerLabels\x12\x12\n" +
+	"\x04user\x18\x04 \x01(\tR\x04user\x126\n" +
+	"\bencoding\x18\x05 \x01(\x0e2\x1a.millrace.v1.ValueEncodingR\bencoding\x1a?\n" +
+	"\x11WorkerLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"D\n" +
+	"\fCallResponse\x124\n" +
+	"\boutcomes\x18\x01 \x03(\v2\x18.millrace.v1.CallOutcomeR\boutcomes\"\x8d\x01\n" +
+	"\vCallOutcome\x12\x16\n" +
+	"\x06values\x18\x01 \x03(\fR\x06values\x12.\n" +
+	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x126\n" +
+	"\bencoding\x18\x03 \x01(\x0e2\x1a.millrace.v1.ValueEncodingR\bencoding*\xc8\x01\n" +
 	"\bJobState\x12\x19\n" +
 	"\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12JOB_STATE_PLANNING\x10\x01\x12\x15\n" +
@@ -4861,7 +5128,12 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0eJOB_STATE_DONE\x10\x04\x12\x14\n" +
 	"\x10JOB_STATE_FAILED\x10\x05\x12\x17\n" +
 	"\x13JOB_STATE_CANCELLED\x10\x06\x12\x15\n" +
-	"\x11JOB_STATE_PARTIAL\x10\a2\x90\r\n" +
+	"\x11JOB_STATE_PARTIAL\x10\a*{\n" +
+	"\rValueEncoding\x12\x1e\n" +
+	"\x1aVALUE_ENCODING_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14VALUE_ENCODING_BYTES\x10\x01\x12\x17\n" +
+	"\x13VALUE_ENCODING_TEXT\x10\x02\x12\x17\n" +
+	"\x13VALUE_ENCODING_JSON\x10\x032\xcd\r\n" +
 	"\n" +
 	"JobService\x12J\n" +
 	"\tSubmitJob\x12\x1d.millrace.v1.SubmitJobRequest\x1a\x1e.millrace.v1.SubmitJobResponse\x12[\n" +
@@ -4886,7 +5158,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\bReadLogs\x12\x1c.millrace.v1.ReadLogsRequest\x1a\x1d.millrace.v1.ReadLogsResponse0\x01\x12V\n" +
 	"\rConfirmResult\x12!.millrace.v1.ConfirmResultRequest\x1a\".millrace.v1.ConfirmResultResponse\x12V\n" +
 	"\rListBookmarks\x12!.millrace.v1.ListBookmarksRequest\x1a\".millrace.v1.ListBookmarksResponse\x12Y\n" +
-	"\x0eRemoveBookmark\x12\".millrace.v1.RemoveBookmarkRequest\x1a#.millrace.v1.RemoveBookmarkResponseB[\n" +
+	"\x0eRemoveBookmark\x12\".millrace.v1.RemoveBookmarkRequest\x1a#.millrace.v1.RemoveBookmarkResponse\x12;\n" +
+	"\x04Call\x12\x18.millrace.v1.CallRequest\x1a\x19.millrace.v1.CallResponseB[\n" +
 	"\x0eio.millrace.v1B\x0fJobServiceProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
@@ -4901,203 +5174,215 @@ func file_millrace_v1_job_service_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_job_service_proto_rawDescData
 }
 
-var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_millrace_v1_job_service_proto_goTypes = []any{
 	(JobState)(0),                   // 0: millrace.v1.JobState
-	(*Job)(nil),                     // 1: millrace.v1.Job
-	(*JobBookmark)(nil),             // 2: millrace.v1.JobBookmark
-	(*JobStats)(nil),                // 3: millrace.v1.JobStats
-	(*SlowReason)(nil),              // 4: millrace.v1.SlowReason
-	(*Items)(nil),                   // 5: millrace.v1.Items
-	(*SlotTime)(nil),                // 6: millrace.v1.SlotTime
-	(*SubmitJobRequest)(nil),        // 7: millrace.v1.SubmitJobRequest
-	(*SubmitJobResponse)(nil),       // 8: millrace.v1.SubmitJobResponse
-	(*SubmitLargeJobRequest)(nil),   // 9: millrace.v1.SubmitLargeJobRequest
-	(*SubmitLargeJobResponse)(nil),  // 10: millrace.v1.SubmitLargeJobResponse
-	(*UploadFileRequest)(nil),       // 11: millrace.v1.UploadFileRequest
-	(*UploadFileResponse)(nil),      // 12: millrace.v1.UploadFileResponse
-	(*StartJobRequest)(nil),         // 13: millrace.v1.StartJobRequest
-	(*StartJobResponse)(nil),        // 14: millrace.v1.StartJobResponse
-	(*AppendRequest)(nil),           // 15: millrace.v1.AppendRequest
-	(*AppendResponse)(nil),          // 16: millrace.v1.AppendResponse
-	(*GetJobRequest)(nil),           // 17: millrace.v1.GetJobRequest
-	(*GetJobResponse)(nil),          // 18: millrace.v1.GetJobResponse
-	(*ListJobsRequest)(nil),         // 19: millrace.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),        // 20: millrace.v1.ListJobsResponse
-	(*WatchJobRequest)(nil),         // 21: millrace.v1.WatchJobRequest
-	(*WatchJobResponse)(nil),        // 22: millrace.v1.WatchJobResponse
-	(*CancelJobRequest)(nil),        // 23: millrace.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),       // 24: millrace.v1.CancelJobResponse
-	(*UpdateJobRequest)(nil),        // 25: millrace.v1.UpdateJobRequest
-	(*UpdateJobResponse)(nil),       // 26: millrace.v1.UpdateJobResponse
-	(*PauseJobRequest)(nil),         // 27: millrace.v1.PauseJobRequest
-	(*PauseJobResponse)(nil),        // 28: millrace.v1.PauseJobResponse
-	(*ResumeJobRequest)(nil),        // 29: millrace.v1.ResumeJobRequest
-	(*ResumeJobResponse)(nil),       // 30: millrace.v1.ResumeJobResponse
-	(*RunningBatch)(nil),            // 31: millrace.v1.RunningBatch
-	(*ReadResultRequest)(nil),       // 32: millrace.v1.ReadResultRequest
-	(*ReadResultResponse)(nil),      // 33: millrace.v1.ReadResultResponse
-	(*ResultHeader)(nil),            // 34: millrace.v1.ResultHeader
-	(*RemoveJobRequest)(nil),        // 35: millrace.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),       // 36: millrace.v1.RemoveJobResponse
-	(*ConfirmResultRequest)(nil),    // 37: millrace.v1.ConfirmResultRequest
-	(*ConfirmResultResponse)(nil),   // 38: millrace.v1.ConfirmResultResponse
-	(*Bookmark)(nil),                // 39: millrace.v1.Bookmark
-	(*ListBookmarksRequest)(nil),    // 40: millrace.v1.ListBookmarksRequest
-	(*ListBookmarksResponse)(nil),   // 41: millrace.v1.ListBookmarksResponse
-	(*RemoveBookmarkRequest)(nil),   // 42: millrace.v1.RemoveBookmarkRequest
-	(*RemoveBookmarkResponse)(nil),  // 43: millrace.v1.RemoveBookmarkResponse
-	(*ReadDeadLettersRequest)(nil),  // 44: millrace.v1.ReadDeadLettersRequest
-	(*ReadDeadLettersResponse)(nil), // 45: millrace.v1.ReadDeadLettersResponse
-	(*DropDeadLettersRequest)(nil),  // 46: millrace.v1.DropDeadLettersRequest
-	(*DropDeadLettersResponse)(nil), // 47: millrace.v1.DropDeadLettersResponse
-	(*RetryJobRequest)(nil),         // 48: millrace.v1.RetryJobRequest
-	(*RetryJobResponse)(nil),        // 49: millrace.v1.RetryJobResponse
-	(*ReadLogsRequest)(nil),         // 50: millrace.v1.ReadLogsRequest
-	(*ReadLogsResponse)(nil),        // 51: millrace.v1.ReadLogsResponse
-	(*LogPage)(nil),                 // 52: millrace.v1.LogPage
-	(*LogEntry)(nil),                // 53: millrace.v1.LogEntry
-	(*Place)(nil),                   // 54: millrace.v1.Place
-	(*Upload)(nil),                  // 55: millrace.v1.Upload
-	(*Column)(nil),                  // 56: millrace.v1.Column
-	nil,                             // 57: millrace.v1.RetryJobRequest.EnvEntry
-	nil,                             // 58: millrace.v1.RetryJobRequest.ModulesEntry
-	(*Failure)(nil),                 // 59: millrace.v1.Failure
-	(OutcomeClass)(0),               // 60: millrace.v1.OutcomeClass
-	(*timestamppb.Timestamp)(nil),   // 61: google.protobuf.Timestamp
-	(*Note)(nil),                    // 62: millrace.v1.Note
-	(*Counters)(nil),                // 63: millrace.v1.Counters
-	(*durationpb.Duration)(nil),     // 64: google.protobuf.Duration
-	(*BadRecord)(nil),               // 65: millrace.v1.BadRecord
-	(*StreamStatus)(nil),            // 66: millrace.v1.StreamStatus
-	(*RunningProgram)(nil),          // 67: millrace.v1.RunningProgram
-	(*JobSpec)(nil),                 // 68: millrace.v1.JobSpec
-	(*anypb.Any)(nil),               // 69: google.protobuf.Any
-	(*fieldmaskpb.FieldMask)(nil),   // 70: google.protobuf.FieldMask
-	(LeaseKind)(0),                  // 71: millrace.v1.LeaseKind
-	(Format)(0),                     // 72: millrace.v1.Format
-	(*DeadLetter)(nil),              // 73: millrace.v1.DeadLetter
+	(ValueEncoding)(0),              // 1: millrace.v1.ValueEncoding
+	(*Job)(nil),                     // 2: millrace.v1.Job
+	(*JobBookmark)(nil),             // 3: millrace.v1.JobBookmark
+	(*JobStats)(nil),                // 4: millrace.v1.JobStats
+	(*SlowReason)(nil),              // 5: millrace.v1.SlowReason
+	(*Items)(nil),                   // 6: millrace.v1.Items
+	(*SlotTime)(nil),                // 7: millrace.v1.SlotTime
+	(*SubmitJobRequest)(nil),        // 8: millrace.v1.SubmitJobRequest
+	(*SubmitJobResponse)(nil),       // 9: millrace.v1.SubmitJobResponse
+	(*SubmitLargeJobRequest)(nil),   // 10: millrace.v1.SubmitLargeJobRequest
+	(*SubmitLargeJobResponse)(nil),  // 11: millrace.v1.SubmitLargeJobResponse
+	(*UploadFileRequest)(nil),       // 12: millrace.v1.UploadFileRequest
+	(*UploadFileResponse)(nil),      // 13: millrace.v1.UploadFileResponse
+	(*StartJobRequest)(nil),         // 14: millrace.v1.StartJobRequest
+	(*StartJobResponse)(nil),        // 15: millrace.v1.StartJobResponse
+	(*AppendRequest)(nil),           // 16: millrace.v1.AppendRequest
+	(*AppendResponse)(nil),          // 17: millrace.v1.AppendResponse
+	(*GetJobRequest)(nil),           // 18: millrace.v1.GetJobRequest
+	(*GetJobResponse)(nil),          // 19: millrace.v1.GetJobResponse
+	(*ListJobsRequest)(nil),         // 20: millrace.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),        // 21: millrace.v1.ListJobsResponse
+	(*WatchJobRequest)(nil),         // 22: millrace.v1.WatchJobRequest
+	(*WatchJobResponse)(nil),        // 23: millrace.v1.WatchJobResponse
+	(*CancelJobRequest)(nil),        // 24: millrace.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),       // 25: millrace.v1.CancelJobResponse
+	(*UpdateJobRequest)(nil),        // 26: millrace.v1.UpdateJobRequest
+	(*UpdateJobResponse)(nil),       // 27: millrace.v1.UpdateJobResponse
+	(*PauseJobRequest)(nil),         // 28: millrace.v1.PauseJobRequest
+	(*PauseJobResponse)(nil),        // 29: millrace.v1.PauseJobResponse
+	(*ResumeJobRequest)(nil),        // 30: millrace.v1.ResumeJobRequest
+	(*ResumeJobResponse)(nil),       // 31: millrace.v1.ResumeJobResponse
+	(*RunningBatch)(nil),            // 32: millrace.v1.RunningBatch
+	(*ReadResultRequest)(nil),       // 33: millrace.v1.ReadResultRequest
+	(*ReadResultResponse)(nil),      // 34: millrace.v1.ReadResultResponse
+	(*ResultHeader)(nil),            // 35: millrace.v1.ResultHeader
+	(*RemoveJobRequest)(nil),        // 36: millrace.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),       // 37: millrace.v1.RemoveJobResponse
+	(*ConfirmResultRequest)(nil),    // 38: millrace.v1.ConfirmResultRequest
+	(*ConfirmResultResponse)(nil),   // 39: millrace.v1.ConfirmResultResponse
+	(*Bookmark)(nil),                // 40: millrace.v1.Bookmark
+	(*ListBookmarksRequest)(nil),    // 41: millrace.v1.ListBookmarksRequest
+	(*ListBookmarksResponse)(nil),   // 42: millrace.v1.ListBookmarksResponse
+	(*RemoveBookmarkRequest)(nil),   // 43: millrace.v1.RemoveBookmarkRequest
+	(*RemoveBookmarkResponse)(nil),  // 44: millrace.v1.RemoveBookmarkResponse
+	(*ReadDeadLettersRequest)(nil),  // 45: millrace.v1.ReadDeadLettersRequest
+	(*ReadDeadLettersResponse)(nil), // 46: millrace.v1.ReadDeadLettersResponse
+	(*DropDeadLettersRequest)(nil),  // 47: millrace.v1.DropDeadLettersRequest
+	(*DropDeadLettersResponse)(nil), // 48: millrace.v1.DropDeadLettersResponse
+	(*RetryJobRequest)(nil),         // 49: millrace.v1.RetryJobRequest
+	(*RetryJobResponse)(nil),        // 50: millrace.v1.RetryJobResponse
+	(*ReadLogsRequest)(nil),         // 51: millrace.v1.ReadLogsRequest
+	(*ReadLogsResponse)(nil),        // 52: millrace.v1.ReadLogsResponse
+	(*LogPage)(nil),                 // 53: millrace.v1.LogPage
+	(*LogEntry)(nil),                // 54: millrace.v1.LogEntry
+	(*Place)(nil),                   // 55: millrace.v1.Place
+	(*Upload)(nil),                  // 56: millrace.v1.Upload
+	(*Column)(nil),                  // 57: millrace.v1.Column
+	(*CallRequest)(nil),             // 58: millrace.v1.CallRequest
+	(*CallResponse)(nil),            // 59: millrace.v1.CallResponse
+	(*CallOutcome)(nil),             // 60: millrace.v1.CallOutcome
+	nil,                             // 61: millrace.v1.RetryJobRequest.EnvEntry
+	nil,                             // 62: millrace.v1.RetryJobRequest.ModulesEntry
+	nil,                             // 63: millrace.v1.CallRequest.WorkerLabelsEntry
+	(*Failure)(nil),                 // 64: millrace.v1.Failure
+	(OutcomeClass)(0),               // 65: millrace.v1.OutcomeClass
+	(*timestamppb.Timestamp)(nil),   // 66: google.protobuf.Timestamp
+	(*Note)(nil),                    // 67: millrace.v1.Note
+	(*Counters)(nil),                // 68: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 69: google.protobuf.Duration
+	(*BadRecord)(nil),               // 70: millrace.v1.BadRecord
+	(*StreamStatus)(nil),            // 71: millrace.v1.StreamStatus
+	(*RunningProgram)(nil),          // 72: millrace.v1.RunningProgram
+	(*JobSpec)(nil),                 // 73: millrace.v1.JobSpec
+	(*anypb.Any)(nil),               // 74: google.protobuf.Any
+	(*fieldmaskpb.FieldMask)(nil),   // 75: google.protobuf.FieldMask
+	(LeaseKind)(0),                  // 76: millrace.v1.LeaseKind
+	(Format)(0),                     // 77: millrace.v1.Format
+	(*DeadLetter)(nil),              // 78: millrace.v1.DeadLetter
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
-	59, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
-	60, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
-	3,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
-	61, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
-	61, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
-	62, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
-	61, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
-	61, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
-	2,  // 9: millrace.v1.Job.bookmark:type_name -> millrace.v1.JobBookmark
-	63, // 10: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
-	64, // 11: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
-	64, // 12: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
-	64, // 13: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
-	64, // 14: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
-	65, // 15: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
-	6,  // 16: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
-	5,  // 17: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
-	31, // 18: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
-	4,  // 19: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
-	66, // 20: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
-	67, // 21: millrace.v1.JobStats.programs:type_name -> millrace.v1.RunningProgram
-	64, // 22: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	64, // 23: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	64, // 24: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	64, // 25: millrace.v1.SlotTime.speculated:type_name -> google.protobuf.Duration
-	64, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	64, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	64, // 28: millrace.v1.SlotTime.link:type_name -> google.protobuf.Duration
-	68, // 29: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	64, // 30: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	55, // 31: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	61, // 32: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	69, // 33: millrace.v1.SubmitJobRequest.client_options:type_name -> google.protobuf.Any
-	64, // 34: millrace.v1.SubmitJobRequest.wait:type_name -> google.protobuf.Duration
-	1,  // 35: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	49, // 36: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	34, // 37: millrace.v1.SubmitJobResponse.result_header:type_name -> millrace.v1.ResultHeader
-	1,  // 38: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	49, // 39: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	1,  // 40: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 41: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
+	64, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
+	65, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
+	4,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
+	66, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
+	66, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
+	67, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
+	66, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
+	66, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
+	3,  // 9: millrace.v1.Job.bookmark:type_name -> millrace.v1.JobBookmark
+	68, // 10: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
+	69, // 11: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
+	69, // 12: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
+	69, // 13: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
+	69, // 14: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
+	70, // 15: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
+	7,  // 16: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
+	6,  // 17: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
+	32, // 18: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
+	5,  // 19: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
+	71, // 20: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
+	72, // 21: millrace.v1.JobStats.programs:type_name -> millrace.v1.RunningProgram
+	69, // 22: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	69, // 23: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	69, // 24: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	69, // 25: millrace.v1.SlotTime.speculated:type_name -> google.protobuf.Duration
+	69, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	69, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	69, // 28: millrace.v1.SlotTime.link:type_name -> google.protobuf.Duration
+	73, // 29: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	69, // 30: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	56, // 31: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	66, // 32: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	74, // 33: millrace.v1.SubmitJobRequest.client_options:type_name -> google.protobuf.Any
+	69, // 34: millrace.v1.SubmitJobRequest.wait:type_name -> google.protobuf.Duration
+	2,  // 35: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
+	50, // 36: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	35, // 37: millrace.v1.SubmitJobResponse.result_header:type_name -> millrace.v1.ResultHeader
+	2,  // 38: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
+	50, // 39: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	2,  // 40: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
+	2,  // 41: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
 	0,  // 42: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
-	1,  // 43: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
-	1,  // 44: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 45: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	68, // 46: millrace.v1.UpdateJobRequest.changes:type_name -> millrace.v1.JobSpec
-	70, // 47: millrace.v1.UpdateJobRequest.update_mask:type_name -> google.protobuf.FieldMask
-	1,  // 48: millrace.v1.UpdateJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 49: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 50: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	71, // 51: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	54, // 52: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	64, // 53: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	64, // 54: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	64, // 55: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	34, // 56: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	72, // 57: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	56, // 58: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	61, // 59: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
-	39, // 60: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
-	73, // 61: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	68, // 62: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
-	57, // 63: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
-	58, // 64: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
-	55, // 65: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
-	68, // 66: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
-	1,  // 67: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	52, // 68: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	53, // 69: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	61, // 70: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	7,  // 71: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	9,  // 72: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	11, // 73: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	13, // 74: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	15, // 75: millrace.v1.JobService.Append:input_type -> millrace.v1.AppendRequest
-	17, // 76: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	19, // 77: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	21, // 78: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	23, // 79: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	27, // 80: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	29, // 81: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	25, // 82: millrace.v1.JobService.UpdateJob:input_type -> millrace.v1.UpdateJobRequest
-	32, // 83: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	35, // 84: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	44, // 85: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	46, // 86: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	48, // 87: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	50, // 88: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	37, // 89: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
-	40, // 90: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
-	42, // 91: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
-	8,  // 92: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	10, // 93: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	12, // 94: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	14, // 95: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	16, // 96: millrace.v1.JobService.Append:output_type -> millrace.v1.AppendResponse
-	18, // 97: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	20, // 98: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	22, // 99: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	24, // 100: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	28, // 101: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	30, // 102: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	26, // 103: millrace.v1.JobService.UpdateJob:output_type -> millrace.v1.UpdateJobResponse
-	33, // 104: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	36, // 105: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	45, // 106: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	47, // 107: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	49, // 108: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	51, // 109: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	38, // 110: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
-	41, // 111: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
-	43, // 112: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
-	92, // [92:113] is the sub-list for method output_type
-	71, // [71:92] is the sub-list for method input_type
-	71, // [71:71] is the sub-list for extension type_name
-	71, // [71:71] is the sub-list for extension extendee
-	0,  // [0:71] is the sub-list for field type_name
+	2,  // 43: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
+	2,  // 44: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
+	2,  // 45: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
+	73, // 46: millrace.v1.UpdateJobRequest.changes:type_name -> millrace.v1.JobSpec
+	75, // 47: millrace.v1.UpdateJobRequest.update_mask:type_name -> google.protobuf.FieldMask
+	2,  // 48: millrace.v1.UpdateJobResponse.job:type_name -> millrace.v1.Job
+	2,  // 49: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	2,  // 50: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	76, // 51: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	55, // 52: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	69, // 53: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	69, // 54: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	69, // 55: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	35, // 56: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	77, // 57: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	57, // 58: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	66, // 59: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
+	40, // 60: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
+	78, // 61: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	73, // 62: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
+	61, // 63: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
+	62, // 64: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
+	56, // 65: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
+	73, // 66: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
+	2,  // 67: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	53, // 68: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	54, // 69: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	66, // 70: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	63, // 71: millrace.v1.CallRequest.worker_labels:type_name -> millrace.v1.CallRequest.WorkerLabelsEntry
+	1,  // 72: millrace.v1.CallRequest.encoding:type_name -> millrace.v1.ValueEncoding
+	60, // 73: millrace.v1.CallResponse.outcomes:type_name -> millrace.v1.CallOutcome
+	64, // 74: millrace.v1.CallOutcome.failure:type_name -> millrace.v1.Failure
+	1,  // 75: millrace.v1.CallOutcome.encoding:type_name -> millrace.v1.ValueEncoding
+	8,  // 76: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	10, // 77: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	12, // 78: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	14, // 79: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	16, // 80: millrace.v1.JobService.Append:input_type -> millrace.v1.AppendRequest
+	18, // 81: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	20, // 82: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	22, // 83: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	24, // 84: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	28, // 85: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	30, // 86: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	26, // 87: millrace.v1.JobService.UpdateJob:input_type -> millrace.v1.UpdateJobRequest
+	33, // 88: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	36, // 89: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	45, // 90: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	47, // 91: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	49, // 92: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	51, // 93: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	38, // 94: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
+	41, // 95: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
+	43, // 96: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
+	58, // 97: millrace.v1.JobService.Call:input_type -> millrace.v1.CallRequest
+	9,  // 98: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	11, // 99: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	13, // 100: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	15, // 101: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	17, // 102: millrace.v1.JobService.Append:output_type -> millrace.v1.AppendResponse
+	19, // 103: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	21, // 104: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	23, // 105: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	25, // 106: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	29, // 107: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	31, // 108: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	27, // 109: millrace.v1.JobService.UpdateJob:output_type -> millrace.v1.UpdateJobResponse
+	34, // 110: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	37, // 111: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	46, // 112: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	48, // 113: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	50, // 114: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	52, // 115: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	39, // 116: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
+	42, // 117: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
+	44, // 118: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
+	59, // 119: millrace.v1.JobService.Call:output_type -> millrace.v1.CallResponse
+	98, // [98:120] is the sub-list for method output_type
+	76, // [76:98] is the sub-list for method input_type
+	76, // [76:76] is the sub-list for extension type_name
+	76, // [76:76] is the sub-list for extension extendee
+	0,  // [0:76] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }
@@ -5115,8 +5400,8 @@ func file_millrace_v1_job_service_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_service_proto_rawDesc), len(file_millrace_v1_job_service_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   58,
+			NumEnums:      2,
+			NumMessages:   62,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

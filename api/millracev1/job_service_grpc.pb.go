@@ -42,6 +42,7 @@ const (
 	JobService_ConfirmResult_FullMethodName   = "/millrace.v1.JobService/ConfirmResult"
 	JobService_ListBookmarks_FullMethodName   = "/millrace.v1.JobService/ListBookmarks"
 	JobService_RemoveBookmark_FullMethodName  = "/millrace.v1.JobService/RemoveBookmark"
+	JobService_Call_FullMethodName            = "/millrace.v1.JobService/Call"
 )
 
 // JobServiceClient is the client API for JobService service.
@@ -187,6 +188,24 @@ type JobServiceClient interface {
 	// RemoveBookmark deletes a bookmark and the jobs that were retained for it, but not their output. It
 	// fails with FAILED_PRECONDITION if a job that uses the bookmark has not ended.
 	RemoveBookmark(ctx context.Context, in *RemoveBookmarkRequest, opts ...grpc.CallOption) (*RemoveBookmarkResponse, error)
+	// Call passes items to a function that workers offer by name, and returns an outcome for each item. The
+	// leader merges the concurrent calls of one user into batches. An item that fails has its own failure in
+	// the response, and affects neither the call's status nor any other item.
+	//
+	// A call is not a job. It stores nothing, and ends with its deadline or its connection. An item can run
+	// more than once if a worker is lost or if you repeat the call, so use SubmitJob for work that must
+	// outlive its caller.
+	//
+	// The call fails as a whole with one of these statuses:
+	//
+	//   - NOT_FOUND: no worker offers the function to the caller. The message lists the functions that
+	//     exist. The call waits instead while workers reconnect after a failover, or if a worker offered the
+	//     function within the last minute.
+	//   - INVALID_ARGUMENT: the request has more than 1,000 items or 3 MiB of them, or the function combines
+	//     values by key.
+	//   - RESOURCE_EXHAUSTED with a google.rpc.RetryInfo: too many items are waiting. Repeat the call with
+	//     exponential backoff.
+	Call(ctx context.Context, in *CallRequest, opts ...grpc.CallOption) (*CallResponse, error)
 }
 
 type jobServiceClient struct {
@@ -449,6 +468,16 @@ func (c *jobServiceClient) RemoveBookmark(ctx context.Context, in *RemoveBookmar
 	return out, nil
 }
 
+func (c *jobServiceClient) Call(ctx context.Context, in *CallRequest, opts ...grpc.CallOption) (*CallResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CallResponse)
+	err := c.cc.Invoke(ctx, JobService_Call_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // JobServiceServer is the server API for JobService service.
 // All implementations must embed UnimplementedJobServiceServer
 // for forward compatibility.
@@ -592,6 +621,24 @@ type JobServiceServer interface {
 	// RemoveBookmark deletes a bookmark and the jobs that were retained for it, but not their output. It
 	// fails with FAILED_PRECONDITION if a job that uses the bookmark has not ended.
 	RemoveBookmark(context.Context, *RemoveBookmarkRequest) (*RemoveBookmarkResponse, error)
+	// Call passes items to a function that workers offer by name, and returns an outcome for each item. The
+	// leader merges the concurrent calls of one user into batches. An item that fails has its own failure in
+	// the response, and affects neither the call's status nor any other item.
+	//
+	// A call is not a job. It stores nothing, and ends with its deadline or its connection. An item can run
+	// more than once if a worker is lost or if you repeat the call, so use SubmitJob for work that must
+	// outlive its caller.
+	//
+	// The call fails as a whole with one of these statuses:
+	//
+	//   - NOT_FOUND: no worker offers the function to the caller. The message lists the functions that
+	//     exist. The call waits instead while workers reconnect after a failover, or if a worker offered the
+	//     function within the last minute.
+	//   - INVALID_ARGUMENT: the request has more than 1,000 items or 3 MiB of them, or the function combines
+	//     values by key.
+	//   - RESOURCE_EXHAUSTED with a google.rpc.RetryInfo: too many items are waiting. Repeat the call with
+	//     exponential backoff.
+	Call(context.Context, *CallRequest) (*CallResponse, error)
 	mustEmbedUnimplementedJobServiceServer()
 }
 
@@ -664,6 +711,9 @@ func (UnimplementedJobServiceServer) ListBookmarks(context.Context, *ListBookmar
 }
 func (UnimplementedJobServiceServer) RemoveBookmark(context.Context, *RemoveBookmarkRequest) (*RemoveBookmarkResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveBookmark not implemented")
+}
+func (UnimplementedJobServiceServer) Call(context.Context, *CallRequest) (*CallResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Call not implemented")
 }
 func (UnimplementedJobServiceServer) mustEmbedUnimplementedJobServiceServer() {}
 func (UnimplementedJobServiceServer) testEmbeddedByValue()                    {}
@@ -1014,6 +1064,24 @@ func _JobService_RemoveBookmark_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _JobService_Call_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CallRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobServiceServer).Call(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: JobService_Call_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobServiceServer).Call(ctx, req.(*CallRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // JobService_ServiceDesc is the grpc.ServiceDesc for JobService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1080,6 +1148,10 @@ var JobService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RemoveBookmark",
 			Handler:    _JobService_RemoveBookmark_Handler,
+		},
+		{
+			MethodName: "Call",
+			Handler:    _JobService_Call_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -2,6 +2,7 @@
 // and it has no code of its own.
 //
 //	jobspec        job files, and which jobs are valid
+//	callspec       the limits and encodings of calls to deployed functions
 //	connectorspec  what a spec says about a connector's input or output
 //	formats        the table of file formats
 //	placeholder    {} and its relatives in a command line or an output's name

@@ -23,6 +23,13 @@ class JobState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     JOB_STATE_FAILED: _ClassVar[JobState]
     JOB_STATE_CANCELLED: _ClassVar[JobState]
     JOB_STATE_PARTIAL: _ClassVar[JobState]
+
+class ValueEncoding(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    VALUE_ENCODING_UNSPECIFIED: _ClassVar[ValueEncoding]
+    VALUE_ENCODING_BYTES: _ClassVar[ValueEncoding]
+    VALUE_ENCODING_TEXT: _ClassVar[ValueEncoding]
+    VALUE_ENCODING_JSON: _ClassVar[ValueEncoding]
 JOB_STATE_UNSPECIFIED: JobState
 JOB_STATE_PLANNING: JobState
 JOB_STATE_RUNNING: JobState
@@ -31,6 +38,10 @@ JOB_STATE_DONE: JobState
 JOB_STATE_FAILED: JobState
 JOB_STATE_CANCELLED: JobState
 JOB_STATE_PARTIAL: JobState
+VALUE_ENCODING_UNSPECIFIED: ValueEncoding
+VALUE_ENCODING_BYTES: ValueEncoding
+VALUE_ENCODING_TEXT: ValueEncoding
+VALUE_ENCODING_JSON: ValueEncoding
 
 class Job(_message.Message):
     __slots__ = ("id", "name", "state", "paused", "failure", "failure_class", "stats", "submitted", "ended", "notes", "user", "kept", "expires", "result_bytes", "uploading", "finish_by", "retriable", "dead_letters_dropped", "title", "follows", "has_earlier_result", "incomplete", "file_format", "bookmark", "earlier_job", "key")
@@ -755,3 +766,40 @@ class Column(_message.Message):
     name: str
     type: str
     def __init__(self, name: _Optional[str] = ..., type: _Optional[str] = ...) -> None: ...
+
+class CallRequest(_message.Message):
+    __slots__ = ("function", "items", "worker_labels", "user", "encoding")
+    class WorkerLabelsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    FUNCTION_FIELD_NUMBER: _ClassVar[int]
+    ITEMS_FIELD_NUMBER: _ClassVar[int]
+    WORKER_LABELS_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    ENCODING_FIELD_NUMBER: _ClassVar[int]
+    function: str
+    items: _containers.RepeatedScalarFieldContainer[bytes]
+    worker_labels: _containers.ScalarMap[str, str]
+    user: str
+    encoding: ValueEncoding
+    def __init__(self, function: _Optional[str] = ..., items: _Optional[_Iterable[bytes]] = ..., worker_labels: _Optional[_Mapping[str, str]] = ..., user: _Optional[str] = ..., encoding: _Optional[_Union[ValueEncoding, str]] = ...) -> None: ...
+
+class CallResponse(_message.Message):
+    __slots__ = ("outcomes",)
+    OUTCOMES_FIELD_NUMBER: _ClassVar[int]
+    outcomes: _containers.RepeatedCompositeFieldContainer[CallOutcome]
+    def __init__(self, outcomes: _Optional[_Iterable[_Union[CallOutcome, _Mapping]]] = ...) -> None: ...
+
+class CallOutcome(_message.Message):
+    __slots__ = ("values", "failure", "encoding")
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    ENCODING_FIELD_NUMBER: _ClassVar[int]
+    values: _containers.RepeatedScalarFieldContainer[bytes]
+    failure: _status_pb2.Failure
+    encoding: ValueEncoding
+    def __init__(self, values: _Optional[_Iterable[bytes]] = ..., failure: _Optional[_Union[_status_pb2.Failure, _Mapping]] = ..., encoding: _Optional[_Union[ValueEncoding, str]] = ...) -> None: ...

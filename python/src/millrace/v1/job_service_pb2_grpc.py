@@ -138,6 +138,11 @@ class JobServiceStub(object):
                 request_serializer=millrace_dot_v1_dot_job__service__pb2.RemoveBookmarkRequest.SerializeToString,
                 response_deserializer=millrace_dot_v1_dot_job__service__pb2.RemoveBookmarkResponse.FromString,
                 )
+        self.Call = channel.unary_unary(
+                '/millrace.v1.JobService/Call',
+                request_serializer=millrace_dot_v1_dot_job__service__pb2.CallRequest.SerializeToString,
+                response_deserializer=millrace_dot_v1_dot_job__service__pb2.CallResponse.FromString,
+                )
 
 
 class JobServiceServicer(object):
@@ -386,6 +391,29 @@ class JobServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Call(self, request, context):
+        """Call passes items to a function that workers offer by name, and returns an outcome for each item. The
+        leader merges the concurrent calls of one user into batches. An item that fails has its own failure in
+        the response, and affects neither the call's status nor any other item.
+
+        A call is not a job. It stores nothing, and ends with its deadline or its connection. An item can run
+        more than once if a worker is lost or if you repeat the call, so use SubmitJob for work that must
+        outlive its caller.
+
+        The call fails as a whole with one of these statuses:
+
+        - NOT_FOUND: no worker offers the function to the caller. The message lists the functions that
+        exist. The call waits instead while workers reconnect after a failover, or if a worker offered the
+        function within the last minute.
+        - INVALID_ARGUMENT: the request has more than 1,000 items or 3 MiB of them, or the function combines
+        values by key.
+        - RESOURCE_EXHAUSTED with a google.rpc.RetryInfo: too many items are waiting. Repeat the call with
+        exponential backoff.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_JobServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -493,6 +521,11 @@ def add_JobServiceServicer_to_server(servicer, server):
                     servicer.RemoveBookmark,
                     request_deserializer=millrace_dot_v1_dot_job__service__pb2.RemoveBookmarkRequest.FromString,
                     response_serializer=millrace_dot_v1_dot_job__service__pb2.RemoveBookmarkResponse.SerializeToString,
+            ),
+            'Call': grpc.unary_unary_rpc_method_handler(
+                    servicer.Call,
+                    request_deserializer=millrace_dot_v1_dot_job__service__pb2.CallRequest.FromString,
+                    response_serializer=millrace_dot_v1_dot_job__service__pb2.CallResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -877,5 +910,22 @@ class JobService(object):
         return grpc.experimental.unary_unary(request, target, '/millrace.v1.JobService/RemoveBookmark',
             millrace_dot_v1_dot_job__service__pb2.RemoveBookmarkRequest.SerializeToString,
             millrace_dot_v1_dot_job__service__pb2.RemoveBookmarkResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Call(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/millrace.v1.JobService/Call',
+            millrace_dot_v1_dot_job__service__pb2.CallRequest.SerializeToString,
+            millrace_dot_v1_dot_job__service__pb2.CallResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

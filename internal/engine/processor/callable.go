@@ -35,3 +35,20 @@ type CallBundle struct {
 	// Report passes outcomes on to their callers, and takes ownership of them. It doesn't block.
 	Report func(outcomes ...*workpb.ItemOutcome)
 }
+
+// RunHalving finds the items that make a function over batches fail. It calls try with all items, and if that fails, with
+// each half in turn, and so on. If try fails for a single item, RunHalving passes the item and the error to fail.
+func RunHalving[T any](items []T, try func([]T) error, fail func(T, error)) {
+	if len(items) == 0 {
+		return
+	}
+
+	switch err := try(items); {
+	case err == nil:
+	case len(items) == 1:
+		fail(items[0], err)
+	default:
+		RunHalving(items[:len(items)/2], try, fail)
+		RunHalving(items[len(items)/2:], try, fail)
+	}
+}

@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/access/temp"
 	_ "github.com/millrace/millrace/internal/engine/connectors/files" // the other connectors are drivers
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
@@ -76,6 +77,9 @@ type Agent struct {
 	processPool      *processPool
 	pythonEnvsByName map[string]python.Environment
 	asyncDetector    python.AsyncDetector
+
+	// callables are the functions that serve calls, by name. The map doesn't change once Run has begun.
+	callables map[string]processor.Callable
 
 	sessionConn            *sessionConn         // nil before the first connection
 	lastCoordinatorLogName []byte               // the log's name in the last attached session; nil before the first
@@ -133,6 +137,7 @@ func New(config Config) (*Agent, error) {
 		logger:          config.Logger.With("worker", config.Name),
 		tempFolder:      folder,
 		store:           config.Store,
+		callables:       config.Functions.Callables(config.Slots, folder.Path()),
 		jobsByNumber:    map[uint64]*jobState{},
 		attemptsByFence: map[session.Fence]*activeAttempt{},
 		slotQueue:       make(chan *activeAttempt, config.Slots),

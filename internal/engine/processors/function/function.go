@@ -64,6 +64,8 @@ type Function struct {
 	invalidTypesErr error // why the function's types are invalid, or nil
 	phases          map[workpb.FunctionPhase]phaseFunc
 	flat            *Function // see Info.Flat
+	// newBundleRunner prepares the function for calls. It is nil for a keyed function, which can't be called.
+	newBundleRunner func(tempDir string) bundleRunner
 }
 
 // phaseFunc runs one phase of a function for one attempt.
@@ -74,15 +76,17 @@ func (f Function) Name() string { return f.name }
 
 // Map makes a function that is called for each record.
 func Map[R, O any](name string, f func(ctx context.Context, record R, emit func(O)) error) Function {
-	return newUnkeyedFunction(name, false, func(ctx context.Context, attempt *attemptState, read recordReader[R], e *emitter[O]) error {
+	function := newUnkeyedFunction(name, false, func(ctx context.Context, attempt *attemptState, read recordReader[R], e *emitter[O]) error {
 		emit := e.emit
 		return callForEachRecord(ctx, attempt, read, e, func(record R) error { return e.callOutcome(f(ctx, record, emit)) })
 	})
+	function.newBundleRunner = func(string) bundleRunner { return mapCallable[R, O]{newItemCodec[R, O](name), f}.runBundle }
+	return function
 }
 
 // Batch makes a function that sees all records of a batch.
 func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], emit func(O)) error) Function {
-	return newUnkeyedFunction(name, true, func(ctx context.Context, attempt *attemptState, read recordReader[R], e *emitter[O]) error {
+	function := newUnkeyedFunction(name, true, func(ctx context.Context, attempt *attemptState, read recordReader[R], e *emitter[O]) error {
 		if err := attempt.awaitCallPermit(ctx); err != nil {
 			return err
 		}
@@ -90,6 +94,10 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 		userErr := wrapUserError(f(ctx, input, e.emit))
 		return cmp.Or(e.writeErr, errors.Join(userErr, input.readErr))
 	})
+	function.newBundleRunner = func(tempDir string) bundleRunner {
+		return (&batchCallable[R, O]{itemCodec: newItemCodec[R, O](name), userFunc: f, tempDir: tempDir}).runBundle
+	}
+	return function
 }
 
 // newUnkeyedFunction makes a function whose only phase calls run, and then writes the remaining values.

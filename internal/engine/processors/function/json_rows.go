@@ -13,6 +13,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -79,7 +80,7 @@ func (f structField) rowKey() string {
 // jsonRowEncoder encodes the structs of one type as JSON rows. It is not safe for concurrent use.
 type jsonRowEncoder struct {
 	structType reflect.Type
-	attempt    *attemptState
+	onNote     func(*pb.Note) // may be nil
 	// fields is empty if the struct has its own method.
 	fields []structField
 	// newKeys maps the keys that encoding/json writes to their replacements. An empty replacement removes the member.
@@ -92,13 +93,18 @@ type jsonRowEncoder struct {
 
 // newJSONRowColumn returns the column for the JSON rows of an attempt. Its codec takes a pointer to the whole struct.
 func newJSONRowColumn(t reflect.Type, attempt *attemptState) fieldColumn {
-	e := &jsonRowEncoder{structType: t, attempt: attempt, newKeys: map[string]string{}}
+	e := newJSONRowEncoder(t, attempt.step.GetJsonRows().GetOmitted(), attempt.EmitNote)
+	return fieldColumn{name: format.JSONRowColumn, columnCodec: columnCodec{arrowType: arrow.BinaryTypes.String, appendValue: e.appendRow}}
+}
+
+// newJSONRowEncoder returns an encoder that leaves out the omitted columns.
+func newJSONRowEncoder(t reflect.Type, omitted []string, onNote func(*pb.Note)) *jsonRowEncoder {
+	e := &jsonRowEncoder{structType: t, onNote: onNote, newKeys: map[string]string{}}
 	e.encoder = json.NewEncoder(&e.encoded)
 	if !hasJSONMarshaler(t) {
 		e.fields = jsonFields(t)
 	}
 
-	omitted := attempt.step.GetJsonRows().GetOmitted()
 	for _, name := range omitted {
 		e.newKeys[name] = ""
 	}
@@ -109,10 +115,20 @@ func newJSONRowColumn(t reflect.Type, attempt *attemptState) fieldColumn {
 			e.newKeys[f.jsonKey] = f.rowKey()
 		}
 	}
-	return fieldColumn{name: format.JSONRowColumn, columnCodec: columnCodec{arrowType: arrow.BinaryTypes.String, appendValue: e.appendRow}}
+	return e
 }
 
 func (e *jsonRowEncoder) appendRow(to array.Builder, p unsafe.Pointer) error {
+	text, err := e.encodeRow(p)
+	if err != nil {
+		return err
+	}
+	to.(*array.StringBuilder).BinaryBuilder.Append(text)
+	return nil
+}
+
+// encodeRow returns the JSON of the struct at p, which is valid until the next call.
+func (e *jsonRowEncoder) encodeRow(p unsafe.Pointer) ([]byte, error) {
 	row := reflect.NewAt(e.structType, p)
 	text, err := e.marshal(row)
 	var nullKeys []string
@@ -121,14 +137,13 @@ func (e *jsonRowEncoder) appendRow(to array.Builder, p unsafe.Pointer) error {
 		text, err = e.marshal(row)
 	}
 	if err != nil {
-		return err
+		return nil, err
 	}
 
 	if len(e.newKeys)+len(nullKeys) > 0 && text[0] == '{' {
 		text = e.editMembers(text, nullKeys)
 	}
-	to.(*array.StringBuilder).BinaryBuilder.Append(text)
-	return nil
+	return text, nil
 }
 
 func (e *jsonRowEncoder) marshal(row reflect.Value) ([]byte, error) {
@@ -156,7 +171,7 @@ func (e *jsonRowEncoder) replaceNonFiniteFields(row reflect.Value) (_ reflect.Va
 		}
 		unsharedField(copied.Elem(), f.Index).SetFloat(1) // not 0, which omitempty would drop
 		keys = append(keys, f.jsonKey)
-		format.WarnNaNBecomesNull(f.rowKey(), e.attempt.EmitNote)
+		format.WarnNaNBecomesNull(f.rowKey(), e.onNote)
 	}
 	return copied, keys
 }

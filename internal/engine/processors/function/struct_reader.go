@@ -4,9 +4,11 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"fmt"
 	"reflect"
 	"slices"
 	"strings"
+	"sync"
 	"unicode/utf8"
 	"unsafe"
 
@@ -30,7 +32,7 @@ func newStructReader[R any](t reflect.Type) (recordReader[R], []fieldColumn, err
 		columns = flat
 	}
 
-	nulls := newNullRule(t, map[reflect.Type]*nullRule{})
+	decodeJSON := newJSONRecordDecoder[R]()
 	all := slices.Clone(columns)
 	for _, c := range flat {
 		if !slices.ContainsFunc(columns, func(other fieldColumn) bool { return sqlname.Equal(other.name, c.name) }) {
@@ -39,7 +41,7 @@ func newStructReader[R any](t reflect.Type) (recordReader[R], []fieldColumn, err
 	}
 	return func(ctx context.Context, attempt *attemptState, each func(R) error) error {
 		if attempt.in.Format == pb.Format_FORMAT_JSON {
-			return readJSONStructs(ctx, attempt, nulls, each)
+			return readJSONStructs(ctx, attempt, decodeJSON, each)
 		}
 		return attempt.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) {
 			// An embedded struct with a name in its tag is one nested column, but a table may also have its fields.
@@ -63,49 +65,62 @@ func countMatches(columns []fieldColumn, schema *arrow.Schema) (n int) {
 	return n
 }
 
-// readJSONStructs decodes JSON lines as encoding/json does, but also accepts times in DuckDB's format. A line is also
-// a bad record if encoding/json would silently change it, because it has invalid UTF-8 or a null that would become zero.
-func readJSONStructs[R any](ctx context.Context, attempt *attemptState, nulls *nullRule, each func(R) error) error {
-	if field := fieldNamedByCSVTag(reflect.TypeFor[R]()); field != "" {
-		return processor.Fatal("function %s: the input is JSON, but the field %s has only a csv tag: add a json tag with its key", attempt.functionName, field)
+// readJSONStructs decodes each JSON line that isn't blank.
+func readJSONStructs[R any](ctx context.Context, attempt *attemptState, decode func([]byte) (R, error), each func(R) error) error {
+	if err := checkDecodableFromJSON(reflect.TypeFor[R]()); err != nil {
+		return processor.Fatal("function %s: %v", attempt.functionName, err)
 	}
 
-	shape := withLenientTimes(reflect.TypeFor[R]())
 	return attempt.readText(ctx, false, func(line []byte) error {
-		line = bytes.TrimSpace(line)
-		switch {
-		case len(line) == 0:
+		if len(bytes.TrimSpace(line)) == 0 {
 			return nil
-		case string(line) == "null":
-			return &BadRecord{"null is no record"}
-		case !utf8.Valid(line):
-			return &BadRecord{"invalid UTF-8"}
 		}
-
-		var record R
-		if err := json.Unmarshal(line, reflect.NewAt(shape, unsafe.Pointer(&record)).Interface()); err != nil {
-			return &BadRecord{err.Error()}
-		}
-		if err := nulls.check(line); err != nil {
-			return &BadRecord{err.Error()}
+		record, err := decode(line)
+		if err != nil {
+			return err
 		}
 		return each(record)
 	})
 }
 
-// fieldNamedByCSVTag returns the name of a field that encoding/json would not find by its column name, or "".
-func fieldNamedByCSVTag(t reflect.Type) string {
+// newJSONRecordDecoder returns a function that decodes a struct as encoding/json does, but also accepts times in
+// DuckDB's format. Its error is a *BadRecord. A record is also bad if encoding/json would silently change it, because it
+// has invalid UTF-8 or a null that would become zero.
+func newJSONRecordDecoder[R any]() func(text []byte) (R, error) {
+	nulls := newNullRule(reflect.TypeFor[R](), map[reflect.Type]*nullRule{})
+	shape := sync.OnceValue(func() reflect.Type { return withLenientTimes(reflect.TypeFor[R]()) })
+	return func(text []byte) (record R, _ error) {
+		text = bytes.TrimSpace(text)
+		switch {
+		case string(text) == "null":
+			return record, &BadRecord{"null is no record"}
+		case !utf8.Valid(text):
+			return record, &BadRecord{"invalid UTF-8"}
+		}
+
+		if err := json.Unmarshal(text, reflect.NewAt(shape(), unsafe.Pointer(&record)).Interface()); err != nil {
+			return record, &BadRecord{err.Error()}
+		}
+		if err := nulls.check(text); err != nil {
+			return record, &BadRecord{err.Error()}
+		}
+		return record, nil
+	}
+}
+
+// checkDecodableFromJSON refuses a struct with a field that encoding/json would not find by its column name.
+func checkDecodableFromJSON(t reflect.Type) error {
 	if reflect.PointerTo(t).Implements(reflect.TypeFor[json.Unmarshaler]()) {
-		return ""
+		return nil
 	}
 	for _, f := range reflect.VisibleFields(t) {
 		_, hasJSONTag := f.Tag.Lookup("json")
 		name, _, _ := structField{StructField: f}.columnName()
 		if hasFlatColumn(f) && !hasJSONTag && !sqlname.Equal(name, f.Name) {
-			return f.Name
+			return fmt.Errorf("the input is JSON, but the field %s has only a csv tag: add a json tag with its key", f.Name)
 		}
 	}
-	return ""
+	return nil
 }
 
 // bindStructColumns finds the column for each struct field. It returns a function that decodes a row and passes it to

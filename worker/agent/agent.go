@@ -80,6 +80,7 @@ type Agent struct {
 
 	// callables are the functions that serve calls, by name. The map doesn't change once Run has begun.
 	callables map[string]processor.Callable
+	calls     callService
 
 	sessionConn            *sessionConn         // nil before the first connection
 	lastCoordinatorLogName []byte               // the log's name in the last attached session; nil before the first
@@ -192,11 +193,14 @@ func (a *Agent) Run(parent context.Context) error {
 
 	a.mu.Lock()
 	a.startedAt = activeclock.Now()
-	a.sessionMachine = session.New(a.config.sessionConfig(a.startedAt))
+	sessionConfig := a.config.sessionConfig(a.startedAt)
+	sessionConfig.ServesCalls = len(a.callables) > 0
+	a.sessionMachine = session.New(sessionConfig)
 	a.interrupted = cmp.Or(a.config.Interrupted, parent.Done())
 	a.ctx, a.cancelRun = context.WithCancel(parent)
 	a.wakeTimer = time.AfterFunc(0, func() { a.runLocked(a.tickSession) })
 	defer a.wakeTimer.Stop()
+	a.startServingCalls()
 	a.goroutines.Go(a.migrateOutputsBeforeExit)
 	a.goroutines.Go(func() { a.sandbox.RunEtcRefreshLoop(a.ctx) })
 	for _, fn := range a.funcsDeferredUntilRun {
@@ -246,10 +250,14 @@ func (a *Agent) runLocked(fn func()) {
 
 // stepSession passes an event to the session machine, and executes the resulting orders. The caller holds the mutex.
 func (a *Agent) stepSession(event session.Event) {
+	if a.calls.takeActivity() {
+		a.sessionMachine.Step(a.sessionTime(), 0, session.CallsServed{})
+	}
 	for _, order := range a.sessionMachine.Step(a.sessionTime(), rand.Uint64(), event) {
 		a.executeOrder(order)
 	}
 
+	a.calls.followSession(a.ctx, a.sessionMachine.IsAttached())
 	if !a.sessionMachine.IsAttached() {
 		a.dataConn.EndSession()
 	}

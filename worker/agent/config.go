@@ -93,7 +93,7 @@ type Config struct {
 
 	// DrainGracePeriod is the default grace period of a drain; 0 means session.DefaultDrainGracePeriod.
 	DrainGracePeriod time.Duration
-	// IdleTimeout is how long the worker may be without a batch before it exits; 0 means forever.
+	// IdleTimeout is how long the worker may be without a batch or a call before it exits; 0 means forever.
 	IdleTimeout time.Duration
 	// ExitDeadline is the time by which the worker must exit; the zero time means never.
 	ExitDeadline time.Time

@@ -13,6 +13,7 @@ import "time"
 type drainState struct {
 	isActive                bool
 	exitReason              ExitReason
+	awaitsCalls             bool   // CallsDrained is still to come
 	hasKilledLeases         bool   // the deadline has passed, and the running leases were killed
 	deadline                Time   // the end of the grace period, or never
 	heartbeatAfterLastGrant uint64 // once this heartbeat is answered, no grant is in flight
@@ -37,7 +38,7 @@ func (m *Machine) startDrain(gracePeriod time.Duration) {
 		return
 	}
 
-	m.drain = drainState{isActive: true, deadline: deadline, killStreamLeasesAt: never}
+	m.drain = drainState{isActive: true, awaitsCalls: m.config.ServesCalls, deadline: deadline, killStreamLeasesAt: never}
 	if deadline == never {
 		m.drain.killStreamLeasesAt = m.now.Add(DefaultDrainGracePeriod)
 	}
@@ -79,8 +80,8 @@ func (m *Machine) enforceDrainDeadline() {
 }
 
 // hasDrained reports whether the worker can exit. All outcomes must be acknowledged, and the worker must hold no
-// output. If a coordinator is connected, it must have seen the drain. These conditions no longer apply once the
-// time is PostDrainTimeout past the drain's deadline.
+// output or call. If a coordinator is connected, it must have seen the drain. These conditions no longer apply once
+// the time is PostDrainTimeout past the drain's deadline.
 func (m *Machine) hasDrained() bool {
 	d := &m.drain
 	if !d.isActive {
@@ -93,7 +94,7 @@ func (m *Machine) hasDrained() bool {
 	c := &m.conn
 	hasNoCoordinator := c.phase < connAttaching
 	isDrainAcknowledged := c.phase == connAttached && c.lastAckedHeartbeatSeq >= d.heartbeatAfterLastGrant
-	holdsNothing := len(m.leases.byFence) == 0 && !m.hasLocalOutputs
+	holdsNothing := len(m.leases.byFence) == 0 && !m.hasLocalOutputs && !d.awaitsCalls
 	return holdsNothing && (hasNoCoordinator || isDrainAcknowledged)
 }
 

@@ -77,6 +77,14 @@ type UrgentProgressMade struct{}
 // count as idle, and a drain doesn't finish.
 type LocalOutputsChanged struct{ HasLocalOutputs bool }
 
+// CallsServed reports that the worker has been running calls since the previous event, so it isn't idle. The caller of
+// Step sends this event directly before another one. It causes no orders, because the other event may postpone a deadline.
+type CallsServed struct{}
+
+// CallsDrained reports that a draining worker has finished its calls, and has delivered their outcomes. If
+// Config.ServesCalls is set, a drain waits for this event.
+type CallsDrained struct{}
+
 // Ticked reports that time has passed. It is the first event, and the answer to each ScheduleWake.
 type Ticked struct{}
 
@@ -89,6 +97,8 @@ func (LeaseFinished) isEvent()       {}
 func (DrainRequested) isEvent()      {}
 func (UrgentProgressMade) isEvent()  {}
 func (LocalOutputsChanged) isEvent() {}
+func (CallsServed) isEvent()         {}
+func (CallsDrained) isEvent()        {}
 func (Ticked) isEvent()              {}
 
 // Order is an action for the shell, which is the code that calls Step. It is one of the types below, passed by value.

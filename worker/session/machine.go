@@ -11,8 +11,8 @@ type Machine struct {
 	conn        connState
 	drain       drainState
 
-	// idleSince is when the worker last ran a lease or held an output. If it has done neither, idleSince is the
-	// time of the first attach, or 0.
+	// idleSince is when the worker last ran a lease or a call, or held an output. If it has done none of these,
+	// idleSince is the time of the first attach, or 0.
 	idleSince       Time
 	hasLocalOutputs bool // the worker keeps outputs for other workers
 
@@ -45,6 +45,10 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Order {
 		return nil
 	}
 	m.now = max(m.now, at)
+	if _, ok := e.(CallsServed); ok {
+		m.idleSince = m.now
+		return nil
+	}
 	m.randomSeed = seed
 	m.pendingRequest = WorkerRequest{}
 	m.pendingOrders = nil
@@ -100,6 +104,8 @@ func (m *Machine) handleEvent(e Event) {
 	case LocalOutputsChanged:
 		m.hasLocalOutputs = e.HasLocalOutputs
 		m.idleSince = m.now
+	case CallsDrained:
+		m.drain.awaitsCalls = false
 	case Ticked:
 		// The timer has fired. If it fired early, scheduleWake will repeat the order.
 		m.isWakeScheduled = false

@@ -39,7 +39,10 @@ func parseConfig(t *testing.T, words []string) Config {
 		name, value, _ := strings.Cut(w, "=")
 		n[name] = parseInt(t, value)
 	}
-	return Config{Slots: int(n["slots"]), IdleTimeout: time.Duration(n["idle"]) * time.Second, ExitDeadline: Time(n["until"]) * Time(time.Second)}
+	return Config{
+		Slots: int(n["slots"]), IdleTimeout: time.Duration(n["idle"]) * time.Second, ExitDeadline: Time(n["until"]) * Time(time.Second),
+		ServesCalls: n["calls"] > 0,
+	}
 }
 
 // parseInt parses an integer. It returns 0 for an empty string.
@@ -84,6 +87,10 @@ func parseEvent(t *testing.T, m *Machine, words []string) Event {
 		return BytesReceived{Number(parseInt(t, words[1])), at(words[2]), at(words[3])}
 	case "progressed":
 		return UrgentProgressMade{}
+	case "calls-served":
+		return CallsServed{}
+	case "calls-drained":
+		return CallsDrained{}
 	case "opened":
 		return ConnectionOpened{Number(parseInt(t, words[1]))}
 	case "led":

@@ -54,11 +54,13 @@ type Config struct {
 	Slots int
 	// DrainGracePeriod is the default grace period of a drain; 0 means DefaultDrainGracePeriod.
 	DrainGracePeriod time.Duration
-	// IdleTimeout is how long the worker may be without a batch before it exits; 0 means forever. The idle time
-	// starts at time 0.
+	// IdleTimeout is how long the worker may be without a batch or a call before it exits; 0 means forever. The idle
+	// time starts at time 0.
 	IdleTimeout time.Duration
 	// ExitDeadline is the time by which the worker must exit; 0 means never.
 	ExitDeadline Time
+	// ServesCalls means that the worker offers functions to calls, which use no leases. See CallsDrained.
+	ServesCalls bool
 }
 
 // Validate returns all errors in the configuration.

@@ -187,7 +187,7 @@ func (c *LeaderConn) CallWithRetry(ctx context.Context, call func(grpc.ClientCon
 		}
 
 		if failures.mayTryAgain(now) {
-			err = c.callOnce(call)
+			err = c.CallOnce(call)
 			if !isRetryable(err) || ctx.Err() != nil {
 				return err
 			}
@@ -219,9 +219,9 @@ func (c *LeaderConn) abandonTransfer(ctx context.Context, leader *Leader, last e
 	return err
 }
 
-// callOnce makes a call once. It drops a connection that has reached a standby, because a load balancer or a tunnel may
+// CallOnce makes a call once. It drops a connection that has reached a standby, because a load balancer or a tunnel may
 // choose the leader next time.
-func (c *LeaderConn) callOnce(call func(grpc.ClientConnInterface) error) error {
+func (c *LeaderConn) CallOnce(call func(grpc.ClientConnInterface) error) error {
 	conn, err := c.getOrDialConn()
 	if err != nil {
 		return rpc.Errorf(api.Unavailable, "%v", err)

@@ -44,8 +44,7 @@ func (j *job) shapeKey() shapeKey { return shapeKey{j.Settings.User, j.shape} }
 
 // cachedShape is what the ledger has learned from the earlier jobs of a shape.
 type cachedShape struct {
-	plan  *workpb.Plan // shared by the jobs, and never modified
-	bytes int
+	plan *workpb.Plan // shared by the jobs, and never modified
 	// batchTime is the duration of the latest batch that covered a job's whole input, or 0 if there was none.
 	batchTime model.Duration
 }
@@ -72,26 +71,28 @@ func (l *Ledger) rememberPlan(job *job, plan *workpb.Plan) {
 	if job.shape == "" || job.RetryNumber() > 0 || job.planningBeganAtVersion != version {
 		return
 	}
-	shape := &cachedShape{plan: plan, bytes: shapeOverheadBytes + proto.Size(plan)}
-	if shape.bytes > maxShapeCacheBytes {
+	size := cachedPlanBytes(plan)
+	if size > maxShapeCacheBytes {
 		return
 	}
 
 	// Empty a full cache rather than track what is in use, because that costs each busy shape only one planning lease.
 	c := &l.shapes
 	c.remove(job.shapeKey())
-	if c.fleetVersion != version || c.bytes+shape.bytes > maxShapeCacheBytes {
+	if c.fleetVersion != version || c.bytes+size > maxShapeCacheBytes {
 		c.byKey = map[shapeKey]*cachedShape{}
 		c.bytes = 0
 		c.fleetVersion = version
 	}
-	c.byKey[job.shapeKey()] = shape
-	c.bytes += shape.bytes
+	c.byKey[job.shapeKey()] = &cachedShape{plan: plan}
+	c.bytes += size
 }
+
+func cachedPlanBytes(plan *workpb.Plan) int { return shapeOverheadBytes + proto.Size(plan) }
 
 func (c *shapeCache) remove(key shapeKey) {
 	if shape := c.byKey[key]; shape != nil {
-		c.bytes -= shape.bytes
+		c.bytes -= cachedPlanBytes(shape.plan)
 		delete(c.byKey, key)
 	}
 }

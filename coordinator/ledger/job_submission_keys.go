@@ -144,7 +144,6 @@ func (l *Ledger) dropSubmissionKeys(less func(a, b keyQueueID) bool, shouldDrop 
 	}
 
 	if len(dropped.Jobs) > 0 {
-		slices.Sort(dropped.Jobs)
 		l.logFact(dropped)
 	}
 	return next

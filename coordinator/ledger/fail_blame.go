@@ -22,9 +22,9 @@ import (
 //  2. checkForPreferredWorker withholds a batch from a worker if one with a lower penalty is worth waiting for.
 //  3. retryOnOtherHost gives an item that has failed on only one host an extra attempt elsewhere.
 //
-// The wait in step 2 needs no timer, because each heartbeat offers work to its worker. Missing files
-// (fail_ineligibility.go) and lost workers (fail_lost_workers.go) never exclude a host from the stage, although a pool
-// avoids a host on which files were missing.
+// A timer notices the end of the wait in step 2 (lease_repeated_offers.go). Missing files (fail_ineligibility.go) and
+// lost workers (fail_lost_workers.go) never exclude a host from the stage, although a pool avoids a host on which files
+// were missing.
 //
 // The policy is stated in docs/reference/failures.md, and each of its sentences has a script in testdata whose name
 // begins with "policy".

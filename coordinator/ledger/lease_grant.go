@@ -157,10 +157,6 @@ const (
 	offerNeedsFreeSlot                          // it has a batch, which can't be queued at the busy worker
 )
 
-// maxHostSkips limits how many ready batches offerWorkerToStage skips because they are waiting for a different host.
-// Without a limit, every step would check every such batch against every idle worker.
-const maxHostSkips = 16
-
 // offerWorkerToStage offers the worker to a stage. If the stage accepts, it may have cut a new batch for the worker.
 func (l *Ledger) offerWorkerToStage(stage *stage, worker *workers.Worker) (*batch, workerOfferResult) {
 	// A stream that lacks an executor has no other use for the worker.
@@ -181,10 +177,8 @@ func (l *Ledger) offerWorkerToStage(stage *stage, worker *workers.Worker) (*batc
 	}
 
 	hostSkips := 0
-	for _, ready := range stage.readyBatches {
-		if hostSkips == maxHostSkips {
-			break
-		}
+	for i := 0; i < len(stage.readyBatches) && hostSkips < 2*hostSkipWindow; i++ {
+		ready := stage.readyBatches[i]
 		if !l.inLeasableRange(ready) {
 			continue
 		}
@@ -195,8 +189,14 @@ func (l *Ledger) offerWorkerToStage(stage *stage, worker *workers.Worker) (*batc
 			return nil, offerNeedsFreeSlot
 		case placement.NeedsIdleWorker:
 			l.claimWorker(ready, worker) // so that the batches behind this one don't keep the worker occupied
+		case placement.AlreadyFailedBatch:
+			l.scheduleRepeatedOffer()
 		case placement.HostAvoided, placement.HostExcluded:
+			l.scheduleRepeatedOffer()
 			hostSkips++
+			if hostSkips == hostSkipWindow {
+				i += l.rotatingWindowOffset(len(stage.readyBatches) - i - 1)
+			}
 		}
 	}
 
@@ -223,6 +223,9 @@ func (l *Ledger) evaluateWorkerOffer(batch *batch, worker *workers.Worker) worke
 		return offerAccepted
 	case placement.NoFreeSlot:
 		return offerNeedsFreeSlot
+	case placement.HostExcluded:
+		l.scheduleRepeatedOffer()
+		return offerDeclined
 	default:
 		return offerDeclined
 	}

@@ -35,6 +35,7 @@ type Ledger struct {
 	backloggedWorkers           []*workers.Worker // the workers that have queued leases, sorted by name
 	workersToOfferLeases        []*workers.Worker // the workers that are offered leases at the end of the step
 	needsOfferToAllWorkers      bool              // a batch may have become available to any worker
+	repeatedOffers              repeatedOffers
 	workersAwaitedAfterFailover map[model.WorkerID]bool
 	failoverGraceEndsAt         model.Time // when the wait for the previous leader's workers ends
 	// inheritedAtMostOnceAttempts lists the attempts whose start an earlier leader has logged. It is kept until the

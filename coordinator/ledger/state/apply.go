@@ -1,7 +1,6 @@
 package state
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -194,7 +193,14 @@ func (s *State) updateJob(id uint64, update func(*Job) error) error {
 	if job == nil {
 		return fmt.Errorf("a log record of job %d, which does not exist", id)
 	}
-	return update(job)
+
+	identity := job.Settings.GetIdentity()
+	err := update(job)
+	if job.Settings.GetIdentity() != identity { // an update or a retry has replaced the settings
+		s.unindexJob(job, identity)
+		s.indexJob(job)
+	}
+	return err
 }
 
 func (s *State) updateLiveJob(id uint64, update func(*Job) error) error {
@@ -245,7 +251,7 @@ func (s *State) applyJobAdded(f *facts.JobAdded) error {
 		Stages:         []*Stage{newSingleBatchStage()},
 	}
 	s.Jobs = append(s.Jobs, job)
-	s.jobsByID[job.ID] = job
+	s.indexJob(job)
 
 	if f.Key != "" {
 		s.addSubmissionKey(&SubmissionKey{
@@ -270,8 +276,8 @@ func (s *State) applyJobForgotten(job *Job, at model.Time) error {
 		}
 	}
 
-	delete(s.jobsByID, job.ID)
-	i, _ := slices.BinarySearchFunc(s.Jobs, job.ID, func(x *Job, id model.JobID) int { return cmp.Compare(x.ID, id) })
+	s.unindexJob(job, job.Settings.GetIdentity())
+	i, _ := slices.BinarySearchFunc(s.Jobs, job.ID, compareJobWithID)
 	s.Jobs = DeleteJobAt(s.Jobs, i)
 	s.dropLastCommitIfUnused(job)
 	return nil

@@ -164,12 +164,8 @@ func (job *Job) isReplacedBy(other *Job) bool {
 // JobsUsingBookmark yields the jobs that use the bookmark in the given settings, newest first.
 func (s *State) JobsUsingBookmark(settings *facts.JobSettings) iter.Seq[*Job] {
 	return func(yield func(*Job) bool) {
-		if settings.Identity.GetBookmarkHash() == 0 {
-			return
-		}
-		for _, job := range slices.Backward(s.Jobs) {
-			sharesBookmark := job.Settings.User == settings.User && jobspec.SameBookmark(job.Settings.Identity, settings.Identity)
-			if sharesBookmark && !yield(job) {
+		for _, job := range slices.Backward(s.jobsByBookmark[settings.Identity.GetBookmarkHash()]) {
+			if job.Settings.User == settings.User && !yield(job) {
 				return
 			}
 		}

@@ -242,7 +242,7 @@ func (s *State) markSupersededJobs(committed *Job, isRepair bool) {
 		return
 	}
 
-	for _, job := range s.Jobs {
+	for _, job := range s.jobsThatCommitMaySupersede(committed) {
 		// Each user has separate bookmarks, so a commit can't supersede another user's job that has a bookmark.
 		if job.Settings.User != committed.Settings.User && job.Settings.Identity.GetBookmarkHash() != 0 {
 			continue

@@ -43,7 +43,7 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	}
 
 	for _, job := range s.Jobs {
-		s.jobsByID[job.ID] = job
+		s.indexJob(job)
 	}
 	for _, k := range m.Keys {
 		s.addSubmissionKey(submissionKeyFromProto(k))

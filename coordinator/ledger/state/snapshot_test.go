@@ -20,7 +20,7 @@ import (
 // Job.lastDroppedOutputs and Job.lastConsumedOutputs, which matter only directly after a fact is applied.
 var fieldsNotInSnapshot = []string{
 	"State.jobsByID", "State.submissionKeysByID", "Job.planBytes", "Job.lastDroppedOutputs", "Job.lastConsumedOutputs",
-	"StreamQueue.inlineBytes", "State.heldResultIndex",
+	"StreamQueue.inlineBytes", "State.heldResultIndex", "State.jobsByOutput", "State.jobsByBookmark",
 }
 
 // If this test fails for a new field, add the field to snapshot.proto, snapshot.go and snapshot_decode.go.

@@ -46,6 +46,8 @@ type State struct {
 
 	heldResultIndex    heldResultIndex
 	jobsByID           map[model.JobID]*Job
+	jobsByOutput       jobsByHash
+	jobsByBookmark     jobsByHash
 	submissionKeysByID map[submissionKeyID]*SubmissionKey
 }
 
@@ -77,6 +79,8 @@ func New() *State {
 	return &State{
 		SubmissionKeys:     map[model.JobID]*SubmissionKey{},
 		jobsByID:           map[model.JobID]*Job{},
+		jobsByOutput:       jobsByHash{},
+		jobsByBookmark:     jobsByHash{},
 		submissionKeysByID: map[submissionKeyID]*SubmissionKey{},
 		heldResultIndex:    newHeldResultIndex(),
 	}

@@ -138,10 +138,16 @@ func (l *Ledger) isOnHold(job *job, at model.Time) bool {
 func (l *Ledger) countLeasableNewBatches(stage *stage, maxCount int) (n int) {
 	request := l.sizingRequestAtCost(stage, stage.costs.typical)
 	last := l.lastAllowedBatchStart(stage)
+	followsLayout := !stage.readsShufflePartitions() && stage.hasRecordBasedPositions() && !stage.isSizedByCallTime()
 	for _, free := range stage.freePositions.List {
 		for from := free.From; from < free.To; from = l.nextBatchEnd(stage, from, free.To, request) {
 			if n >= maxCount || from > last {
 				return n
+			}
+			if followsLayout {
+				skipped, next := stage.layout.SkipEqualBatches(from, min(free.To-1, last)+1)
+				n += int(min(skipped, int64(maxCount-n-1)))
+				from = next
 			}
 			n++
 		}

@@ -154,6 +154,24 @@ func (l *Layout) FixedBatchEnd(p model.Position) model.Position {
 	return l.fragmentStarts[next]
 }
 
+// SkipEqualBatches passes over batches with a fixed number of records without visiting them. Of the batches that overlap
+// the range [from, to) within one fragment, it skips all but the last, and returns their number and the start of that last
+// batch. For other kinds of batch, it returns 0 and from.
+func (l *Layout) SkipEqualBatches(from, to model.Position) (skipped int64, next model.Position) {
+	if l.positionsPerBatch == 0 || from >= to {
+		return 0, from
+	}
+	f := l.fragmentAt(from)
+	if l.fixedBatchesPerFragment[f] <= 1 || len(l.fragmentCutPoints(f)) > 0 {
+		return 0, from
+	}
+
+	start := l.fragmentStarts[f]
+	firstBatch := int64(from-start) / l.positionsPerBatch
+	lastBatch := int64(min(to, l.fragmentStarts[f+1])-1-start) / l.positionsPerBatch
+	return lastBatch - firstBatch, max(from, start+model.Position(lastBatch*l.positionsPerBatch))
+}
+
 // fixedBatchEndOffset returns the end of the fixed batch that contains an offset in fragment f. The result is an offset
 // in the same fragment.
 func (l *Layout) fixedBatchEndOffset(f int, offset int64) int64 {

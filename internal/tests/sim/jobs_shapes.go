@@ -29,12 +29,26 @@ func (w *world) setUpShapedJobs() {
 		seed := randElement(w, []uint64{seeds[0], seeds[0], seeds[1]})
 		d := w.drawJobFromSeed(n, seed)
 		d.shape = jobspec.Shape(fmt.Sprint(seed))
+		w.redrawWorkerKillingIfCopied(d)
 		d.inputGrowsOnReplan = false
 		d.typeMismatchRecord = 0
 		d.settings.IsRestartable = false
 		d.settings.User = randElement(w, []string{"ann", "ann", "ann", "bob"})
 		d.submitAt = w.randDuration(0, w.params.faultsEndAt)
 		w.clients = append(w.clients, &client{w: w, def: d})
+	}
+}
+
+// redrawWorkerKillingIfCopied gives a later job of a shape only the usual chance of keeping the records that kill workers.
+// Jobs of one shape share their plan, but not their data. If one draw decided for all of them, they could cost the only
+// worker hundreds of restarts, all of which the failure policy allows, and which take longer than maxTimeToQuiesce.
+func (w *world) redrawWorkerKillingIfCopied(d *jobDef) {
+	isCopy := slices.ContainsFunc(w.clients, func(c *client) bool { return c.def.shape == d.shape })
+	if !isCopy || !d.hasWorkerKillingRecord() {
+		return
+	}
+	if independent := w.drawJob(d.clientIndex); !independent.hasWorkerKillingRecord() {
+		d.poisonRecords = slices.DeleteFunc(d.poisonRecords, func(f poisonRecord) bool { return f.kind == poisonKillsWorker })
 	}
 }
 

@@ -112,5 +112,5 @@ func TestPlantedBugs_AreFoundByChecker(t *testing.T) {
 // runSeeds runs 300 seeds, and stops at the first failure. The flags are passed to go test.
 func runSeeds(flags ...string) ([]byte, error) {
 	args := append([]string{"test"}, flags...)
-	return exec.Command("go", append(args, "-run", "TestSeeds", "-seeds", "300", "-first", "-timeout", "5m", ".")...).CombinedOutput()
+	return exec.Command("go", append(args, "-run", "TestSeeds", "-seeds", "300", "-first", "-timeout", "0", ".")...).CombinedOutput()
 }

@@ -112,12 +112,23 @@ func (s *fakeStore) fetchLogEntries(o consensus.FetchEntries) (a consensus.Entri
 }
 
 func (s *fakeStore) listLog(o consensus.ListLog) (a consensus.LogListed) {
-	for _, name := range slices.Sorted(maps.Keys(s.logObjects)) {
-		if n, is := consensus.ParseEntryName(name); is && n > o.AfterEntry && a.NextEntry == 0 {
-			a.NextEntry = n
+	// The names of entries sort by number. Parsing is slow, so skip the names that can't be part of the response.
+	after := o.AfterEntry.ObjectName()
+	var names []string
+	for name := range s.logObjects { // sorted below
+		if name > after || strings.HasPrefix(name, consensus.SnapshotPrefix) {
+			names = append(names, name)
 		}
-		if r, is := consensus.ParseSnapshotName(name); is {
-			a.Snapshots = append(a.Snapshots, r)
+	}
+	slices.Sort(names)
+
+	for _, name := range names {
+		if strings.HasPrefix(name, consensus.SnapshotPrefix) {
+			if r, is := consensus.ParseSnapshotName(name); is {
+				a.Snapshots = append(a.Snapshots, r)
+			}
+		} else if a.NextEntry == 0 {
+			a.NextEntry, _ = consensus.ParseEntryName(name)
 		}
 	}
 	if s.drawFailure() {

@@ -122,6 +122,7 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	pb.RegisterFleetServiceServer(services, &fleetService{c: c})
 	pb.RegisterInspectServiceServer(services, &inspectService{c: c})
 	workpb.RegisterWorkerServiceServer(services, c.WorkerService())
+	workpb.RegisterFunctionServiceServer(services, &functionService{c: c})
 	workpb.RegisterRelayServiceServer(services, &relayService{c: c})
 	workpb.RegisterStreamServiceServer(services, &streamService{c: c})
 	remote.RegisterServer(services, c.config.Store, c.authorizeStoreAccess, c.authorizeShuffleRead, c.awaitLogWrite)

@@ -18,6 +18,7 @@
 //	leader_            a leader's term, its orders and its health; standbys, and handing over to one
 //	session_           workers' sessions: attaching, grants, outgoing messages, probes and relays
 //	job_               clients' calls about jobs: submitting, uploading, watching, retrying, and bookmarks
+//	call_              calls to deployed functions, which pass beside the event loop
 //	result_            sending results, dead letters and programs' logs to clients
 //	fleet_, inspect_   calls about workers and pools; a job's details, and the replay of a batch
 //	auth_              access to jobs and objects, bans, secrets, and the signatures of leases
@@ -25,6 +26,7 @@
 //	server/            the process: its store, addresses, TLS and gossip
 //	admission/         callers' roles and limits, and the audit log
 //	ledger/            scheduling and failures
+//	calls/             which worker runs the items of a call, and with which other items
 //	log/, dispatch/    durable facts, and which coordinator leads; which orders wait for the log
 //	election/          when a standby takes over
 //	wire/, rawproto/   converting messages for the ledger; handling messages that are still encoded

@@ -104,6 +104,7 @@ func (loop *eventLoop) run(ctx context.Context) error {
 		case <-usageTicker.C:
 			if loop.leader != nil {
 				loop.leader.recordSlotUsage()
+				loop.leader.reportStatesToCallRouter()
 			}
 		case <-logReady:
 			if err := loop.processLogNotifications(); err != nil {

@@ -36,7 +36,12 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 		if response.Code == ledger.ResponseLimitReached {
 			return nil, rpc.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)
 		}
-		return l.ledger.PoolResponse(r.Pool.Name), nil
+
+		orders := l.ledger.PoolResponse(r.Pool.Name)
+		if l.isServingCalls(orders.WorkerToReplace) { // the ledger has chosen the worker because it seems idle
+			orders.WorkerToReplace = ""
+		}
+		return orders, nil
 	})
 }
 

@@ -52,6 +52,7 @@ type leader struct {
 	lastInheritedJob model.JobID // the last job that was submitted before this term
 	healthyPeriod    atomic.Pointer[leaderHealthyPeriod]
 	relayServer      relay.Server
+	callRouter       *callRouter
 
 	ledger           *ledger.Ledger
 	now              model.Time // the ledger's time
@@ -74,6 +75,8 @@ type leader struct {
 	workerCrashCount       int64                    // worker crashes in this term
 	sessionRefusalLogLimit connlimit.LogLimiter     // limits log lines, since a refused worker keeps retrying
 	gossipMembers          map[string]gossip.Member // shared with eventLoop
+	// workersAwaitedForCalls has the previous leader's workers that have not attached. It is nil once calls await none.
+	workersAwaitedForCalls map[model.WorkerID]bool
 
 	jobs               map[model.JobID]*jobEntry
 	waitingSubmissions map[model.JobID][]*submissionWait
@@ -110,6 +113,8 @@ func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 		l.jobOwners.Store(job.ID, ownershipFromSettings(job.Settings))
 	}
 	l.leaderTermCtx, l.endLeaderTerm = context.WithCancelCause(context.Background())
+	l.callRouter = newCallRouter(l.leaderTermCtx, config)
+	l.awaitWorkersForCalls(inherited.KnownWorkers)
 	l.housekeeper = newStoreHousekeeper(l)
 	l.healthyPeriod.Store(newHealthyPeriod(l.leaderTermCtx))
 	for _, job := range inherited.Jobs {

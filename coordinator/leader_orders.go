@@ -51,6 +51,7 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 		l.sendDrainOrder(o)
 	case ledger.NotifyWorkerChanged:
 		l.handleWorkerChanged(o.Worker)
+		l.reportStateToCallRouter(l.sessions[o.Worker])
 
 	// Jobs.
 	case ledger.NotifyJobChanged:

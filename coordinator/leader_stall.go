@@ -6,12 +6,14 @@ import (
 	"maps"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/coordinator/calls"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 )
 
 // A leader whose store fails can't learn from the log that a standby has taken over. So it doesn't keep clients
 // waiting: calls and streams end with UNAVAILABLE, and the clients retry. Workers keep their sessions until gossip
-// names a new leader.
+// names a new leader, and until then they also keep serving calls to deployed functions, which need no store.
 
 // leaderHealthyPeriod is a part of a term during which the store works and the event loop makes progress. Its context
 // is cancelled when the period or the term ends. The context's cause is the error to return to calls.
@@ -44,6 +46,9 @@ func (l *leader) resetHealthyPeriod(cause error) {
 	}
 	previous := l.healthyPeriod.Swap(next)
 	previous.end(cause)
+	l.callRouter.step(func(router *calls.Router, now model.Time) {
+		router.SetImpaired(now, l.healthyPeriod.Load().ctx.Err() != nil)
+	})
 }
 
 // setStoreOutageError records that the store is failing, or, if cause is nil, that it works again. If gossip knows a

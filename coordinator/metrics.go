@@ -10,14 +10,19 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/calls"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// metricsScrapeTimeout is how long a scrape waits for the event loop.
-const metricsScrapeTimeout = 5 * time.Second
+const (
+	// metricsScrapeTimeout is how long a scrape waits for the event loop.
+	metricsScrapeTimeout = 5 * time.Second
+	// maxFunctionsInMetrics limits the values of the label "function", which workers choose.
+	maxFunctionsInMetrics = 1_000
+)
 
 // Metric is one value for Prometheus.
 type Metric struct {
@@ -27,6 +32,9 @@ type Metric struct {
 	Value      float64
 	// LabelPair is either empty, or a label's name followed by its value.
 	LabelPair []string
+	// Buckets is set only for a histogram, whose Value is the sum of its observations. It maps each upper bound, including
+	// infinity, to the number of observations up to that bound.
+	Buckets map[float64]uint64
 }
 
 // Metrics gets the current values from the event loop. If that fails, it also returns the few values that are
@@ -35,6 +43,10 @@ func (c *Coordinator) Metrics() ([]Metric, error) {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), metricsScrapeTimeout, errTooBusyForMetrics)
 	defer cancel()
 	all, err := runOnEventLoopInAnyRole(ctx, c, (*eventLoop).collectMetrics)
+
+	if l := c.callRouting.Load().leader; l != nil {
+		all.addFunctions(l)
+	}
 
 	// Measure the free space here, so that the event loop never waits for a disk.
 	if free := store.BytesAboveLogReserve(c.config.Store); free < math.MaxInt64 {
@@ -112,6 +124,34 @@ func (list *metricList) addStream(id string, m ledger.StreamMetrics) {
 	list.add("stream_lag_seconds", "How far a stream's results are behind its input.", m.Lag.Seconds(), "id", id)
 	list.add("stream_late_records_total", "Records that came after their window had closed.", float64(m.LateRecords), "id", id)
 	list.add("stream_dead_letters_total", "Records that a stream has sent to the dead letters.", float64(m.DeadLetters), "id", id)
+}
+
+// addFunctions adds the metrics of the functions that workers serve.
+func (list *metricList) addFunctions(l *leader) {
+	var statsByName map[string]calls.Stats
+	l.callRouter.step(func(router *calls.Router, _ model.Time) { statsByName = router.Stats() })
+
+	names := slices.Sorted(maps.Keys(statsByName))
+	for _, name := range names[:min(len(names), maxFunctionsInMetrics)] {
+		s := statsByName[name]
+		label := []string{"function", name}
+		list.add("function_calls_total", "Calls to a function that have ended in any way.", float64(s.Calls), label...)
+		list.add("function_refused_calls_total", "Calls that have failed as a whole, because of overload or for lack of a worker.", float64(s.RefusedCalls), label...)
+		list.add("function_failed_items_total", "Items of calls that have failed.", float64(s.FailedItems), label...)
+		list.add("function_loads_total", "How often workers have loaded a function.", float64(s.Loads), label...)
+		list.addHistogram("function_call_seconds", "How long calls take at the leader, including their wait for a worker.", calls.SecondsBounds[:], s.CallSeconds, label)
+		list.addHistogram("function_batch_items", "Items in each batch of calls that is sent to a worker.", calls.ItemsBounds[:], s.BundleItems, label)
+	}
+}
+
+func (list *metricList) addHistogram(name, help string, bounds []float64, h calls.Histogram, label []string) {
+	buckets := map[float64]uint64{}
+	var total uint64
+	for i, bound := range slices.Concat(bounds, []float64{math.Inf(1)}) {
+		total += h.Counts[i]
+		buckets[bound] = total
+	}
+	*list = append(*list, Metric{Name: name, Help: help, Value: h.Sum, LabelPair: label, Buckets: buckets})
 }
 
 func (list *metricList) addJobs(m ledger.Metrics) {

@@ -61,6 +61,7 @@ type session struct {
 	endWithError func(error) // ends the stream with an error
 	outbox       *outbox
 	attachInfo   attachInfo
+	functions    []string // the announced functions that calls can name
 
 	leaseSigner             leaseSigner
 	badSignatureWarningOnce sync.Once // ensures that only the first invalid signature is logged
@@ -96,6 +97,7 @@ func (l *leader) serveSession(ctx context.Context, stream sessionStream) error {
 		endWithError: cancel,
 		outbox:       newOutbox(l.c.config.MaxQueuedOrders),
 		attachInfo:   newAttachInfo(ctx, attach),
+		functions:    announcedFunctions(attach),
 		leaseSigner:  l.c.signerForCaller(ctx, attach.GetWorker()),
 		sentJobData:  make(sentJobDataByID),
 	}

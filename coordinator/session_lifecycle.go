@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/coordinator/calls"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -35,6 +36,7 @@ func (l *leader) attachSession(s *session, e ledger.WorkerAttached) {
 		l.logger.Info("worker attached", "worker", string(s.worker), "session", uint64(s.id),
 			"slots", e.Slots, "leases", len(e.Leases), "version", s.attachInfo.workerVersion, "peer", s.attachInfo.remoteAddress)
 		l.recordHostName(s)
+		l.attachToCallRouter(s, e.Labels)
 	}
 }
 
@@ -124,6 +126,7 @@ func (l *leader) detachSession(s *session) {
 	}
 	delete(l.sessions, s.worker)
 	l.machinesByHostName.removeSession(s)
+	l.callRouter.step(func(router *calls.Router, now model.Time) { router.DetachWorker(now, string(s.worker)) })
 
 	view, _ := l.ledger.WorkerView(s.worker, l.now)
 	hasLeft := s.isDraining && view.RunningLeases+view.QueuedLeases == 0

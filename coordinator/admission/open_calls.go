@@ -35,6 +35,7 @@ var methodMayWaitForJob = map[string]bool{
 	pb.JobService_WatchJob_FullMethodName:   true,
 	pb.JobService_ReadResult_FullMethodName: true,
 	pb.JobService_ReadLogs_FullMethodName:   true,
+	pb.JobService_Call_FullMethodName:       true, // it waits for a function, in the same way
 }
 
 // callCharge is the memory that one open call has taken from Gate.openCallMemory.
@@ -98,6 +99,7 @@ func (c *callCharge) tryResize(bytes int64) bool {
 }
 
 // adjustChargeToRequest decides whether a call of a method in methodMayWaitForJob really waits, and what it is charged.
+// A call to a deployed function is charged for its request, whatever the size, and needs no read permit after that.
 func (c *admittedCall) adjustChargeToRequest(request any, requestBytes int64) error {
 	isSmall := requestBytes <= maxWatchRequestBytes
 	if r, isSubmission := request.(*pb.SubmitJobRequest); isSubmission {
@@ -106,7 +108,9 @@ func (c *admittedCall) adjustChargeToRequest(request any, requestBytes int64) er
 	}
 
 	bytes := int64(openCallBytes)
-	if isSmall {
+	if _, isFunctionCall := request.(*pb.CallRequest); isFunctionCall {
+		bytes = watchCallBytes + requestBytes
+	} else if isSmall {
 		bytes = watchCallBytes
 	}
 	if resized := c.charge.tryResize(bytes); !resized {

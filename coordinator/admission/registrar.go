@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sleep"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -84,7 +85,10 @@ func (g *Gate) gateUnaryHandler(method string, handle grpc.MethodHandler) grpc.M
 		} else if reservation.reservedBytes > 0 {
 			g.largeMessageMemory.Release(reservation.caller, reservation.reservedBytes)
 		}
-		sleepAfterOverloadError(ctx, err)
+		// Somebody waits for the answer to a function's call, and would rather learn of an overload at once.
+		if method != pb.JobService_Call_FullMethodName {
+			sleepAfterOverloadError(ctx, err)
+		}
 		return response, err
 	}
 }

@@ -40,6 +40,9 @@ const (
 // oversizedRequestAdvice is appended to the error message for a request that is too large.
 const oversizedRequestAdvice = "send a job's input as an upload (SubmitJobRequest.uploads) in chunks of at most 1 MiB, and a job that is large without its input with SubmitLargeJob"
 
+// OversizedCallAdvice takes the place of oversizedRequestAdvice for a call to a deployed function.
+const OversizedCallAdvice = "divide the items among several calls, and pass a large item by reference, for example as a path"
+
 // readPermitGroup is a group of methods that share read permits. A caller has a separate share of permits in each
 // group, so its slow or idle streams don't delay its other calls.
 type readPermitGroup struct {
@@ -127,7 +130,7 @@ func (r *requestReader) readRequest(receive func(any) error, m any) error {
 	if err == nil && r.mayWaitForJob {
 		err = r.adjustChargeToRequest(m, size)
 	}
-	if err != nil || size <= maxSmallMessageBytes {
+	if _, isFunctionCall := m.(*pb.CallRequest); err != nil || size <= maxSmallMessageBytes || isFunctionCall {
 		r.releaseReadPermit()
 		return err
 	}
@@ -184,10 +187,13 @@ func (r *requestReader) releaseReadPermit() { r.readPermits.Release(r.groupAndCa
 // validateAndDecodeRequest validates an encoded request, and decodes it into m. It returns how much memory the decoded
 // request uses.
 func validateAndDecodeRequest(data rawproto.Message, m any) (int64, error) {
-	if len(data) > maxRequestBytes {
-		return 0, rpc.Errorf(api.Invalid, "the request has %d bytes, and at most %d are allowed: %s", len(data), maxRequestBytes, oversizedRequestAdvice)
+	advice := oversizedRequestAdvice
+	if _, isFunctionCall := m.(*pb.CallRequest); isFunctionCall {
+		advice = OversizedCallAdvice // its handler limits its size
+	} else if len(data) > maxRequestBytes {
+		return 0, rpc.Errorf(api.Invalid, "the request has %d bytes, and at most %d are allowed: %s", len(data), maxRequestBytes, advice)
 	}
-	listBytes, err := checkRepeatedFieldMemory(data, m.(proto.Message), maxRequestListBytes, oversizedRequestAdvice)
+	listBytes, err := checkRepeatedFieldMemory(data, m.(proto.Message), maxRequestListBytes, advice)
 	if err != nil {
 		return 0, err
 	}

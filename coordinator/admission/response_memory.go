@@ -30,6 +30,15 @@ func ReserveResponseMemory(ctx context.Context, bytes int) error {
 	return reservation.reserve(ctx, int64(bytes))
 }
 
+// ReserveMemoryIfResponseIsLarge is like ReserveResponseMemory, for a response whose exact size is known. It reserves
+// nothing if the charge for the open call covers that size.
+func ReserveMemoryIfResponseIsLarge(ctx context.Context, bytes int) error {
+	if bytes <= maxSmallMessageBytes {
+		return nil
+	}
+	return ReserveResponseMemory(ctx, bytes)
+}
+
 func (r *responseReservation) reserve(ctx context.Context, bytes int64) error {
 	if err := r.gate.largeMessageMemory.Acquire(ctx, r.caller, bytes); err != nil {
 		return api.AsError(err)

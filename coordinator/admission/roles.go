@@ -18,6 +18,7 @@ var allowedRolesByMethod = buildRoleTable(
 	serviceRoles{pb.InspectService_ServiceDesc, userRoles},
 	serviceRoles{pb.FleetService_ServiceDesc, []identity.Role{identity.Operator}},
 	serviceRoles{workpb.WorkerService_ServiceDesc, []identity.Role{identity.Worker}},
+	serviceRoles{workpb.FunctionService_ServiceDesc, []identity.Role{identity.Worker}},
 	serviceRoles{workpb.StoreService_ServiceDesc, []identity.Role{identity.Worker}},
 	serviceRoles{workpb.RelayService_ServiceDesc, []identity.Role{identity.Worker}},
 	serviceRoles{workpb.StreamService_ServiceDesc, []identity.Role{identity.Worker}},

@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"io"
+	"math"
 	"strings"
 	"time"
 
@@ -52,7 +53,11 @@ func (c metricsCollector) Collect(out chan<- prometheus.Metric) {
 		labelCount := len(m.LabelPair) / 2
 		labelNames, labelValues := m.LabelPair[:labelCount], m.LabelPair[labelCount:]
 		desc := prometheus.NewDesc("millrace_"+m.Name, m.Help, labelNames, nil)
-		out <- prometheus.MustNewConstMetric(desc, kind, m.Value, labelValues...)
+		if m.Buckets != nil {
+			out <- prometheus.MustNewConstHistogram(desc, m.Buckets[math.Inf(1)], m.Value, m.Buckets, labelValues...)
+		} else {
+			out <- prometheus.MustNewConstMetric(desc, kind, m.Value, labelValues...)
+		}
 	}
 }
 

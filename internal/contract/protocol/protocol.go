@@ -71,6 +71,17 @@ func ParseFunctionRequirement(processor string) (name string, ok bool) {
 	return strings.CutSuffix(rest[:len(rest)-FunctionSignatureDigits], "@")
 }
 
+// FunctionNames returns the functions in a worker's list of processors, in the order of that list.
+func FunctionNames(processors []string) (names []string) {
+	for _, processor := range processors {
+		name, isFunction := strings.CutPrefix(processor, FunctionPrefix)
+		if _, hasSignature := ParseFunctionRequirement(processor); isFunction && !hasSignature {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
 // MaxInlineFiles is the maximum number of input files (fragments) that a worker lists in the plan itself. A longer
 // list goes into a separate object in the store.
 const MaxInlineFiles = 1_000

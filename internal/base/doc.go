@@ -16,4 +16,5 @@
 //	sleep        waits for a duration or a condition, unless a context ends first
 //	sqlname      compares the names of columns as DuckDB does
 //	sqltype      decides which of DuckDB's types can hold the values of another
+//	strictjson   finds the values that encoding/json would silently change
 package base

@@ -26,7 +26,11 @@ type itemCodec[R, O any] struct {
 }
 
 func newItemCodec[R, O any](functionName string) *itemCodec[R, O] {
-	c := &itemCodec[R, O]{functionName: functionName, itemEncoding: callspec.EncodingOf[R](), valueEncoding: callspec.EncodingOf[O]()}
+	c := &itemCodec[R, O]{
+		functionName:  functionName,
+		itemEncoding:  callspec.EncodingOf(reflect.TypeFor[R]()),
+		valueEncoding: callspec.EncodingOf(reflect.TypeFor[O]()),
+	}
 	c.rowEncoders.New = func() any { return newJSONRowEncoder(reflect.TypeFor[O](), nil, nil) }
 	if c.itemEncoding != callspec.JSON {
 		return c

@@ -12,6 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/base/strictjson"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -46,8 +47,8 @@ func toProtoColumns(columns []fieldColumn) (described []*workpb.Column) {
 
 // structColumns returns a column for each field that encoding/json would write for a struct.
 func structColumns(t reflect.Type) ([]fieldColumn, error) {
-	fields := slices.DeleteFunc(jsonFields(t), func(f structField) bool {
-		_, _, hasColumn := f.columnName()
+	fields := slices.DeleteFunc(strictjson.Fields(t), func(f strictjson.Field) bool {
+		_, _, hasColumn := columnName(f.StructField)
 		return !hasColumn
 	})
 	if len(fields) == 0 {
@@ -63,7 +64,7 @@ func structColumns(t reflect.Type) ([]fieldColumn, error) {
 	// is less deeply embedded, it gets a suffix.
 	for i, f := range fields {
 		for _, other := range fields {
-			name, _, _ := other.columnName()
+			name, _, _ := columnName(other.StructField)
 			switch {
 			case slices.Equal(f.Index, other.Index), !sqlname.Equal(name, columns[i].name):
 			case len(other.Index) == len(f.Index):
@@ -80,8 +81,8 @@ func structColumns(t reflect.Type) ([]fieldColumn, error) {
 func columnNames(columns []fieldColumn) []string { return format.ColumnNames(toProtoColumns(columns)) }
 
 // newFieldColumn returns the column for a field of the struct t.
-func newFieldColumn(t reflect.Type, f structField) fieldColumn {
-	name, mayBeOmitted, _ := f.columnName()
+func newFieldColumn(t reflect.Type, f strictjson.Field) fieldColumn {
+	name, mayBeOmitted, _ := columnName(f.StructField)
 	c := fieldColumn{name: name, goType: f.Type, columnCodec: codecForType(f.Type)}
 	c.isOptional = mayBeOmitted || f.Type.Kind() == reflect.Pointer
 	c.isNullable = c.isNullable || mayBeOmitted
@@ -101,7 +102,7 @@ func newFieldColumn(t reflect.Type, f structField) fieldColumn {
 
 // columnName returns the name of a field's column, from its json tag, its csv tag or its own name. mayBeOmitted is true
 // if that tag has omitempty or omitzero. ok is false if the tag excludes the field.
-func (f structField) columnName() (name string, mayBeOmitted, ok bool) {
+func columnName(f reflect.StructField) (name string, mayBeOmitted, ok bool) {
 	tag, hasJSONTag := f.Tag.Lookup("json")
 	if !hasJSONTag {
 		tag = f.Tag.Get("csv")
@@ -120,7 +121,7 @@ func flatStructColumns(t reflect.Type) (columns []fieldColumn) {
 			continue
 		}
 
-		c := newFieldColumn(t, structField{StructField: f})
+		c := newFieldColumn(t, strictjson.Field{StructField: f})
 		for depth := 1; depth < len(f.Index); depth++ {
 			switch embedded := t.FieldByIndex(f.Index[:depth]); {
 			case embedded.Type.Kind() == reflect.Pointer:
@@ -138,7 +139,7 @@ func flatStructColumns(t reflect.Type) (columns []fieldColumn) {
 }
 
 func hasFlatColumn(f reflect.StructField) bool {
-	name, _, _ := structField{StructField: f}.columnName()
+	name, _, _ := columnName(f)
 	isEmbeddedStruct := f.Anonymous && f.Type.Kind() == reflect.Struct
 	return f.IsExported() && !isEmbeddedStruct && name != "-"
 }

@@ -4,7 +4,6 @@ import (
 	"encoding"
 	"encoding/base64"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"math"
 	"reflect"
@@ -17,6 +16,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	"github.com/millrace/millrace/internal/base/strictjson"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
@@ -44,8 +44,6 @@ type columnCodec struct {
 // cellDecoder reads one row of a column, and stores the value at p. p must point to a zero value.
 type cellDecoder func(row int, p unsafe.Pointer) error
 
-var errUnexpectedNull = errors.New("is null; to allow that, use a pointer, or omitempty if null means zero")
-
 // newNullCheckingDecoder returns the decoder for a column, with a check for NULL.
 func (c columnCodec) newNullCheckingDecoder(from arrow.Array) cellDecoder {
 	decode := c.newDecoder(from)
@@ -59,7 +57,7 @@ func (c columnCodec) newNullCheckingDecoder(from arrow.Array) cellDecoder {
 		case c.isNullable:
 			return nil
 		}
-		return errUnexpectedNull
+		return strictjson.ErrUnexpectedNull
 	}
 }
 
@@ -155,14 +153,14 @@ func codecForType(t reflect.Type) columnCodec {
 
 // newJSONCodec returns the codec for a type that is stored as JSON. It also reads lists and structs.
 func newJSONCodec(t reflect.Type) columnCodec {
-	nulls := newNullRule(t, map[reflect.Type]*nullRule{})
+	nulls := strictjson.NewNullRule(t)
 	unmarshal := func(v any, text []byte) error {
 		if err := json.Unmarshal(text, v); err != nil {
 			return err
 		}
-		return nulls.check(text)
+		return nulls.Check(text)
 	}
-	codec := newMarshalCodec(t, arrow.BinaryTypes.String, marshalUnchanged, unmarshal)
+	codec := newMarshalCodec(t, arrow.BinaryTypes.String, strictjson.Marshal, unmarshal)
 	codec.jsonShape = describeJSONShape(t, map[reflect.Type]int{})
 	codec.isNullable = t.Kind() == reflect.Slice || t.Kind() == reflect.Map || t.Kind() == reflect.Interface
 

@@ -13,6 +13,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	"github.com/millrace/millrace/internal/base/strictjson"
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
@@ -162,7 +163,7 @@ func (r *rowEmitBuffer[O]) add(value O) error {
 			return newBadValueError(c.name, err)
 		}
 		if text := r.checkedText[i]; text != nil && !utf8.Valid(text.BinaryBuilder.Value(r.rowCount)) {
-			return newBadValueError(c.name, errInvalidUTF8)
+			return newBadValueError(c.name, strictjson.ErrInvalidUTF8)
 		}
 	}
 	r.hasPartialRow = false

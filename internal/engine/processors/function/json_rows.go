@@ -14,6 +14,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/strictjson"
 	"github.com/millrace/millrace/internal/engine/format"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -29,13 +30,13 @@ import (
 // needsJSONRows reports whether encoding/json may write other values for a struct than its columns would give.
 func needsJSONRows(t reflect.Type) bool {
 	isEmbedded := func(f reflect.StructField) bool { return f.Anonymous }
-	if hasJSONMarshaler(t) || slices.ContainsFunc(slices.Collect(t.Fields()), isEmbedded) {
+	if strictjson.HasMarshaler(t) || slices.ContainsFunc(slices.Collect(t.Fields()), isEmbedded) {
 		return true
 	}
-	return slices.ContainsFunc(jsonFields(t), func(f structField) bool {
+	return slices.ContainsFunc(strictjson.Fields(t), func(f strictjson.Field) bool {
 		name, _, _ := strings.Cut(f.Tag.Get("json"), ",")
-		hasIgnoredName := name != "" && !f.isKeyInTag
-		return hasIgnoredName || f.hasJSONOption("omitempty", "omitzero", "string") || hasOwnJSONForm(f.Type)
+		hasIgnoredName := name != "" && !f.IsKeyInTag
+		return hasIgnoredName || f.HasOption("omitempty", "omitzero", "string") || hasOwnJSONForm(f.Type)
 	})
 }
 
@@ -45,18 +46,18 @@ func hasOwnJSONForm(t reflect.Type) bool {
 		return hasOwnJSONForm(t.Elem())
 	}
 	isBytes := t.Kind() == reflect.Slice && t.Elem().Kind() == reflect.Uint8
-	return isBytes || hasJSONMarshaler(t) || t == reflect.TypeFor[json.Number]()
+	return isBytes || strictjson.HasMarshaler(t) || t == reflect.TypeFor[json.Number]()
 }
 
 // describeJSONRows returns the keys of a struct's JSON rows, as columns. A key has the type JSON if its values may
 // differ from those of its column. The result is nil if a method chooses the keys.
 func describeJSONRows(t reflect.Type) (columns []*workpb.Column) {
-	if hasJSONMarshaler(t) {
+	if strictjson.HasMarshaler(t) {
 		return nil
 	}
-	for _, f := range jsonFields(t) {
-		column := toProtoColumns([]fieldColumn{{name: f.rowKey(), columnCodec: codecForType(f.Type)}})[0]
-		if hasOwnJSONForm(f.Type) || f.hasJSONOption("string") {
+	for _, f := range strictjson.Fields(t) {
+		column := toProtoColumns([]fieldColumn{{name: rowKey(f), columnCodec: codecForType(f.Type)}})[0]
+		if hasOwnJSONForm(f.Type) || f.HasOption("string") {
 			column.Type = "JSON"
 		}
 		if column.Name != "" {
@@ -67,11 +68,11 @@ func describeJSONRows(t reflect.Type) (columns []*workpb.Column) {
 }
 
 // rowKey returns the field's key in a JSON row, or "" if its csv tag excludes it.
-func (f structField) rowKey() string {
+func rowKey(f strictjson.Field) string {
 	if _, hasJSONTag := f.Tag.Lookup("json"); hasJSONTag {
-		return f.jsonKey
+		return f.Key
 	}
-	if name, _, ok := f.columnName(); ok {
+	if name, _, ok := columnName(f.StructField); ok {
 		return name
 	}
 	return ""
@@ -82,7 +83,7 @@ type jsonRowEncoder struct {
 	structType reflect.Type
 	onNote     func(*pb.Note) // may be nil
 	// fields is empty if the struct has its own method.
-	fields []structField
+	fields []strictjson.Field
 	// newKeys maps the keys that encoding/json writes to their replacements. An empty replacement removes the member.
 	newKeys map[string]string
 
@@ -101,18 +102,18 @@ func newJSONRowColumn(t reflect.Type, attempt *attemptState) fieldColumn {
 func newJSONRowEncoder(t reflect.Type, omitted []string, onNote func(*pb.Note)) *jsonRowEncoder {
 	e := &jsonRowEncoder{structType: t, onNote: onNote, newKeys: map[string]string{}}
 	e.encoder = json.NewEncoder(&e.encoded)
-	if !hasJSONMarshaler(t) {
-		e.fields = jsonFields(t)
+	if !strictjson.HasMarshaler(t) {
+		e.fields = strictjson.Fields(t)
 	}
 
 	for _, name := range omitted {
 		e.newKeys[name] = ""
 	}
 	for _, f := range e.fields {
-		if name, _, _ := f.columnName(); slices.Contains(omitted, name) {
-			e.newKeys[f.jsonKey] = ""
-		} else if f.rowKey() != f.jsonKey {
-			e.newKeys[f.jsonKey] = f.rowKey()
+		if name, _, _ := columnName(f.StructField); slices.Contains(omitted, name) {
+			e.newKeys[f.Key] = ""
+		} else if rowKey(f) != f.Key {
+			e.newKeys[f.Key] = rowKey(f)
 		}
 	}
 	return e
@@ -152,7 +153,7 @@ func (e *jsonRowEncoder) marshal(row reflect.Value) ([]byte, error) {
 		return nil, err
 	}
 	text := bytes.TrimSuffix(e.encoded.Bytes(), []byte("\n"))
-	return text, checkMarshalledText(text, row.Interface())
+	return text, strictjson.CheckMarshalled(text, row.Interface())
 }
 
 // replaceNonFiniteFields returns a copy of a row in which the fields that are NaN or infinite have a value that
@@ -170,8 +171,8 @@ func (e *jsonRowEncoder) replaceNonFiniteFields(row reflect.Value) (_ reflect.Va
 			continue
 		}
 		unsharedField(copied.Elem(), f.Index).SetFloat(1) // not 0, which omitempty would drop
-		keys = append(keys, f.jsonKey)
-		format.WarnNaNBecomesNull(f.rowKey(), e.onNote)
+		keys = append(keys, f.Key)
+		format.WarnNaNBecomesNull(rowKey(f), e.onNote)
 	}
 	return copied, keys
 }
@@ -194,8 +195,8 @@ func unsharedField(v reflect.Value, index []int) reflect.Value {
 // editMembers applies newKeys to an object, and sets the members with the given keys to null.
 func (e *jsonRowEncoder) editMembers(object []byte, nullKeys []string) []byte {
 	b := append(e.edited[:0], '{')
-	for quotedKey, value := range jsonItems(object) {
-		key := unquoteJSONKey(quotedKey)
+	for quotedKey, value := range strictjson.Items(object) {
+		key := strictjson.UnquoteKey(quotedKey)
 		newKey, isReplaced := e.newKeys[string(key)]
 		if isReplaced && newKey == "" {
 			continue
@@ -210,7 +211,7 @@ func (e *jsonRowEncoder) editMembers(object []byte, nullKeys []string) []byte {
 			b = append(b, quotedKey...)
 		}
 		if slices.Contains(nullKeys, string(key)) {
-			value = jsonNull
+			value = []byte("null")
 		}
 		b = append(append(b, ':'), value...)
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	"github.com/millrace/millrace/internal/base/strictjson"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -188,7 +189,7 @@ func TestJSONResult_MatchesEncodingJSONForRandomTypes(t *testing.T) {
 			if !reflect.DeepEqual(decodeJSON(got), decodeJSON(want)) || bytes.Count(got, []byte("\n")) != 1 {
 				t.Fatalf("seed %d, %v:\ngot  %swant %s", seed, structType, got, want)
 			}
-			if zeroShare == 0 && !hasJSONMarshaler(structType) {
+			if zeroShare == 0 && !strictjson.HasMarshaler(structType) {
 				checkColumnForEachKey(t, structType, columns, decodeJSON(want).(map[string]any))
 			}
 		}
@@ -201,8 +202,8 @@ func TestJSONResult_MatchesEncodingJSONForRandomTypes(t *testing.T) {
 // checkColumnForEachKey checks that Parquet and SQL get the fields that encoding/json has written for a full value.
 func checkColumnForEachKey(t *testing.T, structType reflect.Type, columns []fieldColumn, object map[string]any) {
 	var keys []string
-	for _, f := range jsonFields(structType) {
-		keys = append(keys, f.jsonKey)
+	for _, f := range strictjson.Fields(structType) {
+		keys = append(keys, f.Key)
 	}
 	slices.Sort(keys)
 	if want := slices.Sorted(maps.Keys(object)); !slices.Equal(keys, want) || len(columns) != len(want) {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
+	"github.com/millrace/millrace/internal/base/strictjson"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function/extsort"
 )
@@ -142,7 +143,7 @@ func (r *keyedEmitBuffer[K, V]) add(pair keyValue[K, V]) error {
 	if r.hasStringKeys {
 		key := (*string)(unsafe.Pointer(&held.key))
 		if r.checksKeys && !utf8.ValidString(*key) {
-			return newBadValueError("key", errInvalidUTF8)
+			return newBadValueError("key", strictjson.ErrInvalidUTF8)
 		}
 		start := len(r.pendingKeyText)
 		r.pendingKeyText = append(r.pendingKeyText, *key...)
@@ -150,8 +151,8 @@ func (r *keyedEmitBuffer[K, V]) add(pair keyValue[K, V]) error {
 	}
 	for i := range r.checkedColumns {
 		c := &r.checkedColumns[i]
-		if new(invalidTextSearch).finds(reflect.NewAt(c.goType, unsafe.Add(unsafe.Pointer(&held.value), c.structOffset)).Elem(), 0) {
-			return newBadValueError(c.name, errInvalidUTF8)
+		if strictjson.HasInvalidText(reflect.NewAt(c.goType, unsafe.Add(unsafe.Pointer(&held.value), c.structOffset)).Elem()) {
+			return newBadValueError(c.name, strictjson.ErrInvalidUTF8)
 		}
 	}
 

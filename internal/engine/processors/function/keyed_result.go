@@ -11,6 +11,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	"github.com/millrace/millrace/internal/base/strictjson"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function/extsort"
 )
@@ -68,7 +69,7 @@ func (r *keyedResult[V]) initRowType(key reflect.Type, intermediate []fieldColum
 	// The key's field needs a name that no field of the value has.
 	fields := []reflect.StructField{{Name: "MillraceResultKey", Type: key, Tag: `json:"key"`}}
 	switch value := reflect.TypeFor[V](); {
-	case hasCustomEncoding(value) && !hasJSONMarshaler(value): // its only form is that of MarshalBinary
+	case hasCustomEncoding(value) && !strictjson.HasMarshaler(value): // its only form is that of MarshalBinary
 		fields = append(fields, reflect.StructField{Name: "Value", Type: reflect.TypeFor[[]byte](), Tag: `json:"value"`})
 		r.rowSources[1].columnCodec = codecForType(fields[1].Type)
 	case hasCustomEncoding(value), value.Kind() != reflect.Struct:
@@ -105,7 +106,7 @@ func checkCombinedText(batch arrow.RecordBatch) error {
 		text, isText := column.(*array.String)
 		for row := 0; isText && row < text.Len(); row++ {
 			if !utf8.ValidString(text.Value(row)) {
-				return newCombinedValueError(batch.ColumnName(i), errInvalidUTF8)
+				return newCombinedValueError(batch.ColumnName(i), strictjson.ErrInvalidUTF8)
 			}
 		}
 	}

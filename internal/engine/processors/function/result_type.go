@@ -5,12 +5,14 @@ import (
 	"encoding/json"
 	"fmt"
 	"reflect"
+
+	"github.com/millrace/millrace/internal/base/strictjson"
 )
 
 // checkResultType refuses a struct that a function can't emit, so that its worker fails at startup and not in a job.
 func checkResultType(t reflect.Type) error {
-	for _, f := range jsonFields(t) {
-		if f.rowKey() == "" && !needsJSONRows(t) {
+	for _, f := range strictjson.Fields(t) {
+		if rowKey(f) == "" && !needsJSONRows(t) {
 			continue // nothing encodes this field
 		}
 		if bad := findUnencodableType(f.Type, map[reflect.Type]bool{}); bad != nil {
@@ -23,7 +25,7 @@ func checkResultType(t reflect.Type) error {
 // findUnencodableType returns a part of a type that encoding/json refuses, or nil. The map seen ends the recursion for
 // types that contain themselves.
 func findUnencodableType(t reflect.Type, seen map[reflect.Type]bool) reflect.Type {
-	if seen[t] || hasJSONMarshaler(t) {
+	if seen[t] || strictjson.HasMarshaler(t) {
 		return nil
 	}
 	seen[t] = true
@@ -39,7 +41,7 @@ func findUnencodableType(t reflect.Type, seen map[reflect.Type]bool) reflect.Typ
 	case reflect.Pointer, reflect.Slice, reflect.Array:
 		return findUnencodableType(t.Elem(), seen)
 	case reflect.Struct:
-		for _, f := range jsonFields(t) {
+		for _, f := range strictjson.Fields(t) {
 			if bad := findUnencodableType(f.Type, seen); bad != nil {
 				return bad
 			}
@@ -60,7 +62,7 @@ func checkPromotedMarshaler(t reflect.Type) error {
 	if t.Kind() == reflect.Pointer {
 		t = t.Elem()
 	}
-	if t.Kind() != reflect.Struct || !hasJSONMarshaler(t) {
+	if t.Kind() != reflect.Struct || !strictjson.HasMarshaler(t) {
 		return nil
 	}
 	for f := range t.Fields() {

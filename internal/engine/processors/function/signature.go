@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/strictjson"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
 )
@@ -36,7 +37,7 @@ func computeSignature(kind string, columnLists ...[]fieldColumn) string {
 // silently drop it when it combines values, so the shape is part of the signature. The map seen numbers the named
 // types, which ends the recursion for types that contain themselves.
 func describeJSONShape(t reflect.Type, seen map[reflect.Type]int) string {
-	if hasJSONMarshaler(t) {
+	if strictjson.HasMarshaler(t) {
 		return "custom"
 	}
 	if number, isNumber := numberCodecsByKind[t.Kind()]; isNumber {

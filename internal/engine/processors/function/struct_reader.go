@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/base/strictjson"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
@@ -87,7 +88,7 @@ func readJSONStructs[R any](ctx context.Context, attempt *attemptState, decode f
 // DuckDB's format. Its error is a *BadRecord. A record is also bad if encoding/json would silently change it, because it
 // has invalid UTF-8 or a null that would become zero.
 func newJSONRecordDecoder[R any]() func(text []byte) (R, error) {
-	nulls := newNullRule(reflect.TypeFor[R](), map[reflect.Type]*nullRule{})
+	nulls := strictjson.NewNullRule(reflect.TypeFor[R]())
 	shape := sync.OnceValue(func() reflect.Type { return withLenientTimes(reflect.TypeFor[R]()) })
 	return func(text []byte) (record R, _ error) {
 		text = bytes.TrimSpace(text)
@@ -101,7 +102,7 @@ func newJSONRecordDecoder[R any]() func(text []byte) (R, error) {
 		if err := json.Unmarshal(text, reflect.NewAt(shape(), unsafe.Pointer(&record)).Interface()); err != nil {
 			return record, &BadRecord{err.Error()}
 		}
-		if err := nulls.check(text); err != nil {
+		if err := nulls.Check(text); err != nil {
 			return record, &BadRecord{err.Error()}
 		}
 		return record, nil
@@ -115,7 +116,7 @@ func checkDecodableFromJSON(t reflect.Type) error {
 	}
 	for _, f := range reflect.VisibleFields(t) {
 		_, hasJSONTag := f.Tag.Lookup("json")
-		name, _, _ := structField{StructField: f}.columnName()
+		name, _, _ := columnName(f)
 		if hasFlatColumn(f) && !hasJSONTag && !sqlname.Equal(name, f.Name) {
 			return fmt.Errorf("the input is JSON, but the field %s has only a csv tag: add a json tag with its key", f.Name)
 		}

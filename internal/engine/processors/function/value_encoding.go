@@ -122,7 +122,7 @@ func checkPlainFields(t reflect.Type, seen map[reflect.Type]bool) error {
 		if f.Anonymous {
 			return fmt.Errorf("%v embeds %v, whose fields may be hidden and lost: give that field a name; or %s", t, f.Type, customCodecHint)
 		}
-		name, _, ok := structField{StructField: f}.columnName()
+		name, _, ok := columnName(f)
 		if !ok || !f.IsExported() {
 			return fmt.Errorf("the field %v.%s would be lost: export it, without the tag \"-\"; or %s", t, f.Name, customCodecHint)
 		}

@@ -1,4 +1,7 @@
-package function
+// Package strictjson finds the cases in which encoding/json would silently change a value: a string that is not valid
+// UTF-8, and a null that would become zero. Go functions and the Go client share these checks, and decide what a failed
+// check means.
+package strictjson
 
 import (
 	"bytes"
@@ -13,29 +16,33 @@ import (
 // A Go string may hold any bytes, but JSON, Parquet and Arrow require UTF-8. This file finds the strings that
 // encoding/json would change.
 
-var errInvalidUTF8 = errors.New("a string is not valid UTF-8; repair it with strings.ToValidUTF8, or use a []byte")
+// ErrInvalidUTF8 is the error for a string that JSON can't hold.
+var ErrInvalidUTF8 = errors.New("a string is not valid UTF-8; repair it with strings.ToValidUTF8, or use a []byte")
 
-// marshalUnchanged is like json.Marshal, but fails instead of replacing invalid UTF-8.
-func marshalUnchanged(v any) ([]byte, error) {
+// Marshal is like json.Marshal, but fails instead of replacing invalid UTF-8.
+func Marshal(v any) ([]byte, error) {
 	text, err := json.Marshal(v)
 	if err != nil {
 		return nil, err
 	}
-	return text, checkMarshalledText(text, v)
+	return text, CheckMarshalled(text, v)
 }
 
-// checkMarshalledText fails if the JSON for v is not UTF-8, or if encoding/json has replaced bytes in it. That package
+// CheckMarshalled fails if the JSON for v is not UTF-8, or if encoding/json has replaced bytes in it. That package
 // writes a replacement as an escape, but a genuine U+FFFD as it is. A json.RawMessage may contain the escape too,
 // so the value itself has the last word.
-func checkMarshalledText(text []byte, v any) error {
+func CheckMarshalled(text []byte, v any) error {
 	if !utf8.Valid(text) {
-		return errInvalidUTF8
+		return ErrInvalidUTF8
 	}
 	if bytes.Contains(text, []byte(`\ufffd`)) && (&invalidTextSearch{callsMarshalText: true}).finds(reflect.ValueOf(v), 0) {
-		return errInvalidUTF8
+		return ErrInvalidUTF8
 	}
 	return nil
 }
+
+// HasInvalidText reports whether any string in a value is not valid UTF-8.
+func HasInvalidText(v reflect.Value) bool { return new(invalidTextSearch).finds(v, 0) }
 
 // invalidTextSearch looks for invalid UTF-8 anywhere in a value.
 type invalidTextSearch struct {

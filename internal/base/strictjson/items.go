@@ -1,4 +1,4 @@
-package function
+package strictjson
 
 import (
 	"bytes"
@@ -6,9 +6,9 @@ import (
 	"iter"
 )
 
-// jsonItems yields the members of an object, or the elements of an array, which have no keys. Keys keep their quotes.
+// Items yields the members of an object, or the elements of an array, which have no keys. Keys keep their quotes.
 // The text must be valid JSON that begins with its bracket, which makes this much faster than a json.Decoder.
-func jsonItems(text []byte) iter.Seq2[[]byte, []byte] {
+func Items(text []byte) iter.Seq2[[]byte, []byte] {
 	return func(yield func(key, value []byte) bool) {
 		var key []byte
 		depth := 0
@@ -47,8 +47,8 @@ func jsonItems(text []byte) iter.Seq2[[]byte, []byte] {
 	}
 }
 
-// unquoteJSONKey returns the text of a key that jsonItems has yielded.
-func unquoteJSONKey(quoted []byte) []byte {
+// UnquoteKey returns the text of a key that Items has yielded.
+func UnquoteKey(quoted []byte) []byte {
 	if bytes.IndexByte(quoted, '\\') < 0 {
 		return quoted[1 : len(quoted)-1]
 	}

@@ -1,7 +1,8 @@
-package function
+package strictjson
 
 import (
 	"cmp"
+	"encoding"
 	"encoding/json"
 	"reflect"
 	"slices"
@@ -12,24 +13,26 @@ import (
 // This file finds the fields of a struct by the rules that encoding/json documents. That package doesn't export its
 // list of fields, and we need the list to give a struct the same fields in every format.
 
-// structField is a field that encoding/json reads and writes. Its Index leads to it from the outermost struct.
-type structField struct {
+// Field is a field that encoding/json reads and writes. Its Index leads to it from the outermost struct.
+type Field struct {
 	reflect.StructField
-	jsonKey    string
-	isKeyInTag bool
+	// Key is the field's key in JSON.
+	Key string
+	// IsKeyInTag means that the field's json tag specifies the key.
+	IsKeyInTag bool
 }
 
-// jsonFields returns the fields of a struct in their order, including those that it gains by embedding. If several
+// Fields returns the fields of a struct in their order, including those that it gains by embedding. If several
 // fields have one key, the least deeply embedded wins, and then the one whose tag names the key. In a tie, all lose.
-func jsonFields(t reflect.Type) []structField {
+func Fields(t reflect.Type) []Field {
 	candidates := appendCandidateFields(nil, nil, []reflect.Type{t})
-	return slices.DeleteFunc(slices.Clone(candidates), func(f structField) bool {
+	return slices.DeleteFunc(slices.Clone(candidates), func(f Field) bool {
 		return slices.ContainsFunc(candidates, f.isHiddenBy)
 	})
 }
 
 // appendCandidateFields appends the fields of the last struct in a chain, in which each struct embeds the next.
-func appendCandidateFields(to []structField, index []int, chain []reflect.Type) []structField {
+func appendCandidateFields(to []Field, index []int, chain []reflect.Type) []Field {
 	for f := range chain[len(chain)-1].Fields() {
 		f.Index = slices.Concat(index, f.Index)
 		target := f.Type
@@ -45,7 +48,7 @@ func appendCandidateFields(to []structField, index []int, chain []reflect.Type) 
 		switch {
 		case f.Tag.Get("json") == "-", !f.IsExported() && !isEmbeddedStruct:
 		case key != "" || !isEmbeddedStruct:
-			to = append(to, structField{StructField: f, jsonKey: cmp.Or(key, f.Name), isKeyInTag: key != ""})
+			to = append(to, Field{StructField: f, Key: cmp.Or(key, f.Name), IsKeyInTag: key != ""})
 		case !slices.Contains(chain, target):
 			to = appendCandidateFields(to, f.Index, append(slices.Clip(chain), target))
 		}
@@ -61,24 +64,24 @@ func isInvalidInJSONTag(c rune) bool {
 	return unicode.IsControl(c) || strings.ContainsRune("\"'`\\", c)
 }
 
-func (f structField) isHiddenBy(other structField) bool {
+func (f Field) isHiddenBy(other Field) bool {
 	switch {
-	case f.jsonKey != other.jsonKey, slices.Equal(f.Index, other.Index):
+	case f.Key != other.Key, slices.Equal(f.Index, other.Index):
 		return false
 	case len(f.Index) != len(other.Index):
 		return len(f.Index) > len(other.Index)
 	}
-	return other.isKeyInTag || !f.isKeyInTag
+	return other.IsKeyInTag || !f.IsKeyInTag
 }
 
-// hasJSONOption reports whether the field's json tag has one of the options.
-func (f structField) hasJSONOption(names ...string) bool {
+// HasOption reports whether the field's json tag has one of the options.
+func (f Field) HasOption(names ...string) bool {
 	options := strings.Split(f.Tag.Get("json"), ",")[1:]
 	return slices.ContainsFunc(options, func(option string) bool { return slices.Contains(names, option) })
 }
 
-// hasJSONMarshaler reports whether encoding/json calls a method to encode an addressable value of the type.
-func hasJSONMarshaler(t reflect.Type) bool {
+// HasMarshaler reports whether encoding/json calls a method to encode an addressable value of the type.
+func HasMarshaler(t reflect.Type) bool {
 	p := reflect.PointerTo(t)
-	return p.Implements(reflect.TypeFor[json.Marshaler]()) || p.Implements(textMarshalerType)
+	return p.Implements(reflect.TypeFor[json.Marshaler]()) || p.Implements(reflect.TypeFor[encoding.TextMarshaler]())
 }

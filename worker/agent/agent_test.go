@@ -35,6 +35,7 @@ type fakeCoordinator struct {
 	responses       chan *workpb.SessionResponse
 	endSession      chan error  // sending an error here ends the current session
 	dialedAddresses chan string // the addresses that the worker has dialled, for both sessions and outputs
+	functions       *fakeFunctionService
 }
 
 // deletionReportingStore is a store that reports its deletions.
@@ -55,7 +56,9 @@ func newFakeCoordinator(t *testing.T) *fakeCoordinator {
 		store: &deletionReportingStore{store.NewMemory(), make(chan string, 64)}, listener: bufconn.Listen(1 << 20), requests: make(chan *workpb.SessionRequest, 64),
 		responses: make(chan *workpb.SessionResponse), endSession: make(chan error), dialedAddresses: make(chan string, 64),
 	}
+	b.functions = &fakeFunctionService{streams: make(chan *servedStream)}
 	server := grpc.NewServer()
+	workpb.RegisterFunctionServiceServer(server, b.functions)
 	workpb.RegisterWorkerServiceServer(server, b)
 	remote.RegisterServer(server, b.store, func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil }, nil, nil)
 	go server.Serve(b.listener)

@@ -13,5 +13,9 @@
 //	result, err := client.Result(ctx, job.Id)
 //	_, err = io.Copy(os.Stdout, result)
 //
+// To serve a request, call a function that the workers offer, without a job:
+//
+//	results, err := api.Call[string, []float32](ctx, client, "embed", texts)
+//
 // For a cluster with TLS, give [Dial] the option [WithLogin], [WithPKI] or [WithTLS].
 package api

@@ -10,8 +10,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Client submits and watches jobs. Every error that it returns is an *Error. It is safe for
-// concurrent use.
+// Client submits and watches jobs, and calls functions through [Call]. Every error that it returns is an *Error. It is
+// safe for concurrent use.
 type Client struct {
 	jobService   pb.JobServiceClient
 	fleetService pb.FleetServiceClient
@@ -19,6 +19,7 @@ type Client struct {
 	retrier
 	// allowsStaleReads is true if the leader may answer from memory. See AllowStale.
 	allowsStaleReads bool
+	stopRenewing     func() // nil unless the client renews a login
 }
 
 // NewClient returns a client that uses conn. The caller closes conn. The client repeats a call while the coordinator is
@@ -36,8 +37,12 @@ func newClient(conn grpc.ClientConnInterface, r retrier) *Client {
 // Conn returns the client's connection, for calls that have no method here.
 func (c *Client) Conn() grpc.ClientConnInterface { return c.conn }
 
-// Close closes the connections that Dial opened.
+// Close closes the connections that Dial opened. If the client is renewing its login, Close first waits for that, for at
+// most five seconds, so that even a short-lived program stays logged in.
 func (c *Client) Close() error {
+	if c.stopRenewing != nil {
+		c.stopRenewing()
+	}
 	if c.leaderConn == nil {
 		return nil
 	}

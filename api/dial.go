@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -49,12 +48,14 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 	var plaintext credentials.TransportCredentials = loopbackOwnerCredentials{insecure.NewCredentials()}
 	var onWait func(error)
 	var defaultAddr string
+	var loginKeys *keySource
 	for _, option := range options {
 		if option.err != nil {
 			return nil, option.err
 		}
 		grpcOptions = append(grpcOptions, option.grpcOptions...)
 		defaultAddr = cmp.Or(option.defaultAddr, defaultAddr)
+		loginKeys = cmp.Or(option.loginKeys, loginKeys)
 		if option.onWait != nil {
 			onWait = option.onWait
 		}
@@ -70,7 +71,11 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 		return nil, err
 	}
 	leader.outageReporter.onOutage = onWait
-	return newClient(leader, retrier{leader, leader.outageReporter}), nil
+	client := newClient(leader, retrier{leader, leader.outageReporter})
+	if loginKeys != nil {
+		client.stopRenewing = loginKeys.startRenewingLogin(cmp.Or(addr, defaultAddr), grpcOptions)
+	}
+	return client, nil
 }
 
 // DialOption is an option of [Dial]. A later option overrides an earlier one.
@@ -79,7 +84,8 @@ type DialOption struct {
 	onWait      func(error)
 	defaultAddr string // used if the address given to Dial is empty
 	isInsecure  bool
-	err         error // returned by Dial
+	loginKeys   *keySource // set if the client renews a saved login
+	err         error      // returned by Dial
 }
 
 // WithInsecure lets a client without TLS use a coordinator that another Unix user runs on this machine, like the flag
@@ -133,39 +139,28 @@ func WithTLS(files TLSFiles) DialOption {
 	if files.Cert == "" || files.Key == "" || files.CA == "" {
 		return DialOption{err: errorf(Invalid, "TLSFiles is incomplete: set Cert, Key and CA")}
 	}
-
-	paths := mtls.Files{Cert: files.Cert, Key: files.Key, CA: files.CA}
-	keys, err := paths.Read()
-	if err != nil {
-		return DialOption{err: errorf(Invalid, "%v", err)}
-	}
-
-	var lastValid atomic.Pointer[mtls.Keys]
-	lastValid.Store(keys)
-	reload := func() *mtls.Keys {
-		// If the files can't be read, keep the old keys: a renewed certificate may be only half written.
-		if keys, err := paths.Read(); err == nil {
-			lastValid.Store(keys)
-		}
-		return lastValid.Load()
-	}
-	return WithGRPC(grpc.WithTransportCredentials(mtls.ClientCredentials(mtls.ClientConfig(reload, mtls.Coordinator))))
+	return withTLSPaths(mtls.Files{Cert: files.Cert, Key: files.Key, CA: files.CA})
 }
 
 // WithPKI is like [WithTLS], but takes a folder created by the command "millrace admin certs". It uses the files
 // ca.crt, NAME.crt and NAME.key in that folder. The names "client" and "operator" are always available.
 func WithPKI(folder, name string) DialOption { return withTLSPaths(mtls.FilesIn(folder, name)) }
 
-func withTLSPaths(f mtls.Files) DialOption {
-	return WithTLS(TLSFiles{Cert: f.Cert, Key: f.Key, CA: f.CA})
+func withTLSPaths(paths mtls.Files) DialOption {
+	keys, err := openKeySource(paths)
+	if err != nil {
+		return DialOption{err: errorf(Invalid, "%v", err)}
+	}
+	return WithGRPC(keys.dialOption())
 }
 
 // WithLogin is like [WithTLS], but uses the certificate that the command "millrace login" saved for the current user.
 // If the address given to [Dial] is empty, the client also uses the saved addresses of the coordinators. Dial fails
 // with the code Invalid if there is no usable login.
 //
-// Only the command line renews a login. For an unattended client, run a command such as "millrace list" at least
-// weekly, or use [WithPKI] instead. The client picks up a renewed certificate without a restart.
+// Until it is closed, the client renews the login in the background, about once a day, so a service stays logged in for
+// as long as it runs. It saves the new certificate for other programs and for its own next start. If a renewal fails, or
+// if the folder is read-only, the client logs a warning with package slog, and continues with its latest certificate.
 func WithLogin() DialOption {
 	dir, err := login.Folder()
 	if err != nil {
@@ -177,12 +172,11 @@ func WithLogin() DialOption {
 		return dialOptionForLoginError(err)
 	}
 
-	option := withTLSPaths(login.TLSFiles(dir))
-	if option.err != nil {
-		return dialOptionForLoginError(option.err)
+	keys, err := openKeySource(login.TLSFiles(dir))
+	if err != nil {
+		return dialOptionForLoginError(err)
 	}
-	option.defaultAddr = servers
-	return option
+	return DialOption{grpcOptions: []grpc.DialOption{keys.dialOption()}, defaultAddr: servers, loginKeys: keys}
 }
 
 func dialOptionForLoginError(cause error) DialOption {

@@ -27,12 +27,16 @@ func startCluster() (client *api.Client, stop func()) {
 
 // startCoordinatorWithTLS starts a coordinator on a free port. The returned key folder has a client certificate
 // with the name "client". The coordinator's own certificate contains no host name.
-func startCoordinatorWithTLS() (addr, keyFolder string, stop func()) {
+func startCoordinatorWithTLS(adjust ...func(c *server.Config, keyFolder string)) (addr, keyFolder string, stop func()) {
 	keyFolder = must.Get(os.MkdirTemp("", "millrace-example-"))
 	must.Do(identity.CreateCA(keyFolder, time.Hour))
 	issueCertificate(keyFolder, identity.Client)
 	must.Do(os.WriteFile(filepath.Join(keyFolder, "lease.key"), []byte(gossip.NewKey()), 0o600))
-	s := must.Get(server.New(server.Config{ListenAddr: "127.0.0.1:0", TLS: issueCertificate(keyFolder, identity.Coordinator), Logger: slog.New(slog.DiscardHandler)}))
+	config := server.Config{ListenAddr: "127.0.0.1:0", TLS: issueCertificate(keyFolder, identity.Coordinator), Logger: slog.New(slog.DiscardHandler)}
+	for _, change := range adjust {
+		change(&config, keyFolder)
+	}
+	s := must.Get(server.New(config))
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error)
 	go func() { ended <- s.Run(ctx) }()

@@ -12,6 +12,7 @@
 //	advice         chooses the hints for a failure
 //	redact         hides secrets in messages
 //	sqlsecret      finds credentials in queries
+//	renewal        when and how a login or a worker renews its certificate
 //	protocol       shared versions and limits
 //	rpc            the errors of services
 package contract

@@ -1,5 +1,5 @@
 // Package login reads the folder that `millrace login` saves, for both the command line and the Go client. Package
-// identity obtains and renews the certificate in that folder.
+// renewal obtains and renews the certificate in that folder.
 package login
 
 import (

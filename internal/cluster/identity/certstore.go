@@ -2,17 +2,9 @@ package identity
 
 import (
 	"context"
-	"crypto"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
-	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -23,10 +15,10 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/login"
 	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/contract/renewal"
 )
 
 // This file manages the certificate of a worker or a person who has joined the cluster with a token:
@@ -36,21 +28,6 @@ import (
 //  3. Later calls of RenewIfDue replace the key and the certificate in the same way, about once a day.
 //
 // Each renewal also updates the cluster's CAs, gossip keys and addresses.
-
-// The files in a CertStore's folder, besides ca.crt. A worker's folder uses the same names as a login.
-const (
-	keyPairFile      = login.KeyPairFile
-	gossipKeysFile   = "gossip.key"
-	coordinatorsFile = login.CoordinatorsFile
-)
-
-// renewTimeout limits one request for a certificate.
-const renewTimeout = 5 * time.Second
-
-// maxRenewalAge is the age at which a certificate from a token is renewed, however long it remains valid. Renewing
-// early means that the certificate stays valid for almost its whole lifetime after any use, even if its holder is
-// offline.
-const maxRenewalAge = 24 * time.Hour
 
 // CoordinatorConn is a connection to a coordinator that can be closed.
 type CoordinatorConn interface {
@@ -95,7 +72,7 @@ func (s *CertStore) TLSFiles() Files { return login.TLSFiles(s.dir) }
 
 // GossipKeyFile returns the path of the cluster's gossip keys, or "" if there are none.
 func (s *CertStore) GossipKeyFile() string {
-	path := filepath.Join(s.dir, gossipKeysFile)
+	path := filepath.Join(s.dir, renewal.GossipKeysFile)
 	if _, err := os.Stat(path); err != nil {
 		return ""
 	}
@@ -104,12 +81,12 @@ func (s *CertStore) GossipKeyFile() string {
 
 // CoordinatorAddresses returns the coordinators' addresses at the last renewal, each as HOST:PORT.
 func (s *CertStore) CoordinatorAddresses() []string {
-	text, _ := s.readFile(coordinatorsFile) // ignore the error, because the file doesn't exist before the first renewal
+	text, _ := s.readFile(login.CoordinatorsFile) // ignore the error, because the file doesn't exist before the first renewal
 	return strings.Fields(string(text))
 }
 
 // ReadGossipKeys returns the content of the file of gossip keys.
-func (s *CertStore) ReadGossipKeys() ([]byte, error) { return s.readFile(gossipKeysFile) }
+func (s *CertStore) ReadGossipKeys() ([]byte, error) { return s.readFile(renewal.GossipKeysFile) }
 
 func (s *CertStore) readFile(name string) ([]byte, error) {
 	if s.inMemory != nil {
@@ -119,20 +96,12 @@ func (s *CertStore) readFile(name string) ([]byte, error) {
 }
 
 func (s *CertStore) readCertificate() (*x509.Certificate, error) {
-	text, err := s.readFile(keyPairFile)
+	text, err := s.readFile(login.KeyPairFile)
 	if err != nil {
 		return nil, err
 	}
 	pair, err := tls.X509KeyPair(text, text)
 	return pair.Leaf, err
-}
-
-// renewalDueAt returns when a certificate from a token becomes due for renewal: a day after it was issued, or after two
-// thirds of its lifetime if that is sooner.
-func renewalDueAt(cert *x509.Certificate) time.Time {
-	issued := cert.NotBefore.Add(clockSkewAllowance)
-	lifetime := cert.NotAfter.Sub(issued)
-	return issued.Add(min(maxRenewalAge, lifetime/3*2))
 }
 
 // RenewIfDue requests a new certificate and the coordinators' addresses if the current certificate is still a token, or
@@ -149,7 +118,7 @@ func (s *CertStore) RenewIfDue(ctx context.Context, name string, log *slog.Logge
 	}
 	isToken := mtls.PeerFromCertificate(cert).HasAnyRole(Newcomer)
 	now := time.Now()
-	if !isToken && now.Before(renewalDueAt(cert)) {
+	if !isToken && now.Before(renewal.DueAt(cert)) {
 		return nil
 	}
 
@@ -166,53 +135,27 @@ func (s *CertStore) RenewIfDue(ctx context.Context, name string, log *slog.Logge
 	return nil
 }
 
-// requestCertificate generates a key, requests a certificate for it, and saves both.
+// requestCertificate requests a certificate for a new key, and saves both.
 func (s *CertStore) requestCertificate(ctx context.Context, name string, dial func() (CoordinatorConn, error)) (*x509.Certificate, error) {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		return nil, err
-	}
-	request, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: pkix.Name{CommonName: name}}, key)
-	if err != nil {
-		return nil, err
-	}
-
 	conn, err := dial()
 	if err != nil {
 		return nil, err
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(ctx, renewTimeout)
-	defer cancel()
-	response, err := pb.NewIdentityServiceClient(conn).RenewCertificate(ctx, &pb.RenewCertificateRequest{SigningRequest: request})
+	files, err := renewal.Request(ctx, conn, name)
 	if err != nil {
 		return nil, api.AsError(err)
 	}
 
-	files, err := encodeCredentialFiles(key, response.GetCertificate(), response.GetAuthorities(), response.GetGossipKeys())
-	if err != nil {
-		return nil, err
-	}
-	files[coordinatorsFile] = []byte(strings.Join(response.GetCoordinators(), "\n"))
 	if err := s.saveFiles(files); err != nil {
 		return nil, fmt.Errorf("the new certificate: %w", err)
 	}
 	return s.readCertificate()
 }
 
-func encodeCredentialFiles(key crypto.PrivateKey, cert, authorities, gossipKeys []byte) (CredentialFiles, error) {
-	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		return nil, err
-	}
-	pair := append(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
-		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert})...)
-	return CredentialFiles{keyPairFile: pair, mtls.CAFile: authorities, gossipKeysFile: gossipKeys}, nil
-}
-
-// saveFiles validates the files and writes them. The certificate is written last.
+// saveFiles validates the files and writes them.
 func (s *CertStore) saveFiles(files CredentialFiles) error {
-	keys, err := files.parseKeys(s.TLSFiles())
+	keys, err := files.ParseKeys(s.TLSFiles())
 	if err != nil {
 		return err
 	}
@@ -220,23 +163,5 @@ func (s *CertStore) saveFiles(files CredentialFiles) error {
 		s.inMemory.replaceFiles(files, keys)
 		return nil
 	}
-
-	for _, name := range []string{coordinatorsFile, gossipKeysFile, mtls.CAFile, keyPairFile} {
-		if err := writeOrRemoveFile(filepath.Join(s.dir, name), files[name]); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// writeOrRemoveFile durably replaces a private file, or removes it if the new content is empty.
-func writeOrRemoveFile(path string, content []byte) error {
-	if len(content) > 0 {
-		return durable.WriteFile(path, content, 0o600, durable.ReplaceIfExists)
-	}
-	if err := os.Remove(path); !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	return nil
-
+	return files.Save(s.dir)
 }

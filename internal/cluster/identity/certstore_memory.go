@@ -5,25 +5,18 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/contract/renewal"
 )
 
-// CredentialFiles maps the names of a CertStore's files to their content. It includes private keys, and is never
-// modified.
-type CredentialFiles map[string][]byte
+// CredentialFiles are the files of a CertStore.
+type CredentialFiles = renewal.Files
 
 // CredentialFiles returns the initial content for NewInMemoryCertStore. It fails if the token has expired.
 func (t *Token) CredentialFiles() (CredentialFiles, error) {
 	if err := t.checkExpiry(time.Now()); err != nil {
 		return nil, err
 	}
-	return encodeCredentialFiles(t.cert.PrivateKey, t.cert.Leaf.Raw, encodeCertificates(t.caCerts), t.gossipKeys)
-}
-
-// HasGossipKeys reports whether the cluster encrypts its gossip.
-func (c CredentialFiles) HasGossipKeys() bool { return len(c[gossipKeysFile]) > 0 }
-
-func (c CredentialFiles) parseKeys(paths Files) (*mtls.Keys, error) {
-	return paths.Parse(c[keyPairFile], c[keyPairFile], c[mtls.CAFile])
+	return renewal.EncodeFiles(t.cert.PrivateKey, t.cert.Leaf.Raw, encodeCertificates(t.caCerts), t.gossipKeys)
 }
 
 // inMemoryCertFiles holds the files of a CertStore that has no folder on disk.
@@ -37,7 +30,7 @@ type inMemoryCertFiles struct {
 // optional callback onRenewal receives the new files after each renewal.
 func NewInMemoryCertStore(files CredentialFiles, onRenewal func(CredentialFiles)) (*CertStore, *CertReloader, error) {
 	s := &CertStore{}
-	keys, err := files.parseKeys(s.TLSFiles())
+	keys, err := files.ParseKeys(s.TLSFiles())
 	if err != nil {
 		return nil, nil, err
 	}

@@ -7,6 +7,8 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"time"
+
+	"github.com/millrace/millrace/internal/contract/renewal"
 )
 
 // ephemeralCAValidity is how long an EphemeralCA's certificates are valid. It is longer than any run takes.
@@ -42,5 +44,5 @@ func (ca *EphemeralCA) IssueWorkerCredentials(name string) (CredentialFiles, err
 		return nil, err
 	}
 	caPEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.cert.Raw})
-	return encodeCredentialFiles(key, der, caPEM, nil)
+	return renewal.EncodeFiles(key, der, caPEM, nil)
 }

@@ -20,6 +20,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/contract/renewal"
 )
 
 // This file creates a certificate authority (CA) and issues certificates from its folder, without a coordinator. A
@@ -38,10 +39,6 @@ func CAFilesIn(dir string) CAFiles {
 
 // maxNameBytes limits the length of a certificate's name and of its group names.
 const maxNameBytes = 63
-
-// clockSkewAllowance is how far in the past a new certificate's validity starts, to allow for clock
-// skew.
-const clockSkewAllowance = time.Hour
 
 // caExpirySlack is how far a requested certificate may outlast its CA without an error. Such a certificate is
 // shortened to expire with the CA. The slack lets a user create a CA and then a certificate with the same validity
@@ -199,7 +196,7 @@ func newCertTemplate(name string, validity time.Duration) (*x509.Certificate, er
 	now := time.Now()
 	return &x509.Certificate{
 		Subject:   pkix.Name{CommonName: name},
-		NotBefore: now.Add(-clockSkewAllowance),
+		NotBefore: now.Add(-renewal.ClockSkewAllowance),
 		NotAfter:  now.Add(validity),
 	}, nil
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/contract/renewal"
 )
 
 // This file renews a certificate in place, on a machine that has the CA's key. The certificate keeps its key, so only
@@ -34,7 +35,7 @@ func RenewWithCAKeyIfDue(f Files, caKeyFile string) error {
 	if err != nil {
 		return err
 	}
-	validity := old.NotAfter.Sub(old.NotBefore) - clockSkewAllowance
+	validity := old.NotAfter.Sub(old.NotBefore) - renewal.ClockSkewAllowance
 	cert, err := newRenewalTemplate(old, "", validity)
 	if err != nil {
 		return err

@@ -15,6 +15,8 @@ import (
 	"os"
 	"slices"
 	"time"
+
+	"github.com/millrace/millrace/internal/contract/renewal"
 )
 
 // This file lets a process run from a read-only folder that contains only a CA, such as a Kubernetes Secret. The
@@ -106,11 +108,11 @@ func (r *CertReloader) issueOwnCertificate(ca *issuer) error {
 	if err != nil {
 		return fmt.Errorf("sign a certificate with %s: %w", r.files.Key, err)
 	}
-	files, err := encodeCredentialFiles(key, der, encodeCertificates(ca.trustedCACerts), nil)
+	files, err := renewal.EncodeFiles(key, der, encodeCertificates(ca.trustedCACerts), nil)
 	if err != nil {
 		return err
 	}
-	keys, err := files.parseKeys(r.files)
+	keys, err := files.ParseKeys(r.files)
 	if err != nil {
 		return err
 	}

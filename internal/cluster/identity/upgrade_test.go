@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/login"
 	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/contract/renewal"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -84,7 +85,7 @@ func wantGossipKeys(t *testing.T, dir string, certs *CertStore) {
 
 func TestUpgrade_SavedCertificatesAreRenewed(t *testing.T) {
 	forEachRelease(t, func(t *testing.T, dir string) {
-		time.Sleep(2 * maxRenewalAge)
+		time.Sleep(2 * renewal.MaxAge)
 		t.Setenv("XDG_STATE_HOME", dir+"/state")
 		server := string(mustReadFile(t, dir+"/server"))
 

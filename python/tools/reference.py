@@ -72,7 +72,7 @@ def describe(name, value, owner=millrace):
         )
     elif inspect.isclass(value):
         owners = [base for base in reversed(value.__mro__) if base.__module__.startswith("millrace")]
-        for member, method in (item for base in owners for item in vars(base).items()):
+        for member, method in [item for base in owners for item in vars(base).items()]:
             is_public = not member.startswith("_") or (member in PUBLIC_PROTOCOLS and method.__doc__)
             is_listed = getattr(getattr(millrace, member, None), "__func__", None) is method
             is_alias = getattr(method, "__name__", member) != member

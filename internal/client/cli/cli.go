@@ -456,7 +456,7 @@ func (a *app) addCommands(root *cobra.Command) {
 		a.upCommand(), a.submitCommand(), a.topCommand(), a.workersCommand(), a.pauseCommand(), a.resumeCommand(),
 		a.updateCommand(), a.loginCommand(), a.logoutCommand())
 	add("Operate a cluster:", a.coordinatorCommand(), a.workerCommand(), a.adminCommand())
-	root.AddCommand(a.configCommand(), a.versionCommand(), a.pickleCommand(), a.labelLeaderCommand())
+	root.AddCommand(a.configCommand(), a.versionCommand(), a.pickleCommand(), a.endpointCommand(), a.labelLeaderCommand())
 	root.SetHelpCommand(helpCommand(root))
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ._job import Options, Target
@@ -10,8 +11,11 @@ from ._readers import Readers
 from ._streams import refuse_stream_items
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from typing_extensions import Unpack
 
+    from ._calls import Caller
     from ._map import Results
 
     class _MapOptions(Options, total=False):
@@ -30,11 +34,17 @@ class Client(Readers):
     """Runs jobs on a particular cluster or set of hosts.
 
     Create a client with `connect` or `ssh`, and use its `map`, `read` and `sql` methods as you would the
-    top-level functions. You don't need to close it.
+    top-level functions. A client from `connect` can also `call` the functions that workers offer by name.
+
+    You don't need to close a client. The connections of its calls close when it is garbage collected.
     """
 
     def __init__(self, target: Target) -> None:
         self._target = target
+        self._aio = AsyncClient(target)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Client, (self._target,)  # a copy opens its own connections
 
     def __repr__(self) -> str:
         place = self._target.options.get("server") or self._target.options.get("ssh")
@@ -105,11 +115,103 @@ class Client(Readers):
             **options,
         )
 
+    def call(
+        self,
+        name: str,
+        items: Iterable[Any],
+        *,
+        timeout: float | timedelta | None = None,
+        label: Mapping[str, str] | None = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
+        """Calls a function that workers offer by name, and returns one value for each item, in order.
+
+        The leader merges concurrent calls into batches, so create one client and share it among your
+        threads. Calls need the extra `pymillrace[grpc]`. In asyncio code, use `aio.call` instead.
+
+        An item of type `bytes`, `bytearray` or `memoryview` is sent unchanged, and any other item as JSON.
+        Tuples and NumPy arrays become lists, and dataclasses become objects. If JSON would change an item in
+        another way, as it would a NaN or a `dict` with numbers as keys, the call fails before anything is
+        sent. A long list is sent in several requests, one after another, but a single item is limited to
+        3 MiB.
+
+        A value arrives as `bytes` or `str` if the function returns that type, and is otherwise decoded from
+        JSON. A Go function can also emit no value or several values for an item. You then receive them as a
+        `tuple`, which is never the type of a single value.
+
+        If the leader fails or is overloaded, the call is repeated with exponential backoff until its
+        timeout, so **an item can run more than once**. A frozen leader is detected within 15 seconds, and a
+        lasting outage is reported to the logger `millrace`. However, the call fails at once if no coordinator
+        has ever answered this client, and within seconds if its certificate is refused.
+
+        The first call runs the `millrace` binary to find the coordinators and the credentials, and opens a
+        connection that later calls reuse. From then on, a background thread renews a saved login, and picks
+        up certificate files that have changed. With TLS, the coordinator's certificate must contain the name
+        `coordinator`, as those that Millrace issues do. Without TLS, only the first connection checks that a
+        coordinator on this machine belongs to you, so use TLS on a machine that you share.
+
+        You can create a client before your process forks, as gunicorn's `--preload` does. Make the first call
+        after the fork, because gRPC doesn't survive one during a call, or after it has been used with
+        asyncio.
+
+        Args:
+            name: The function's name, as `millrace workers` lists it.
+            items: The function's arguments, such as a list. To pass a single item, put it into a list.
+            timeout: The time limit for the whole call, in seconds or as a `timedelta`. By default, there is
+                none. The `timeout` that you pass to `connect` applies only to jobs.
+            label: Uses only workers that have all these labels. The default is the client's `label`.
+            return_exceptions: Returns a `JobError` in the place of each item that has failed, instead of
+                raising the first one.
+
+        Raises:
+            JobError: An item has failed, and the error has its `input` and the remote `trace`. If the call
+                has failed as a whole, the error is raised even with `return_exceptions`, and its `code` is,
+                for example, `NOT_FOUND`, `TIMEOUT`, `UNAVAILABLE` or `FORBIDDEN`.
+        """
+        return self._aio._caller.call(name, items, timeout, label, return_exceptions)
+
+    @property
+    def aio(self) -> AsyncClient:
+        """The client for asyncio: `await client.aio.call(name, items)` has the same parameters as `call`.
+
+        Each event loop has one connection, which its tasks share. If you cancel a task, its items that have
+        not started yet don't run.
+        """
+        return self._aio
+
+
+class AsyncClient:
+    """The asyncio methods of a `Client`."""
+
+    def __init__(self, target: Target) -> None:
+        self._target = target
+
+    @cached_property
+    def _caller(self) -> Caller:
+        if self._target.kind != "cluster":
+            raise TypeError("call needs a cluster whose workers offer the function: use mill.connect()")
+        from ._calls import Caller
+
+        caller: Caller = vars(self).setdefault("_caller", Caller(self._target.options))  # threads may race
+        return caller
+
+    async def call(
+        self,
+        name: str,
+        items: Iterable[Any],
+        *,
+        timeout: float | timedelta | None = None,
+        label: Mapping[str, str] | None = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
+        """Like `Client.call`, but waits without blocking the event loop."""
+        return await self._caller.call_async(name, items, timeout, label, return_exceptions)
+
 
 def connect(
     server: str | Sequence[str] | None = None, *, trust: bool = False, **options: Unpack[Options]
 ) -> Client:
-    """Returns a client that runs jobs on a cluster, using the certificate from `millrace login`.
+    """Returns a client for jobs and calls on a cluster, using the certificate from `millrace login`.
 
     Your functions, items and DataFrames are sent to the cluster with each job. Input paths refer to files
     on the workers, unless you set `upload=True` to upload local files. If the output is a single file, it

@@ -132,7 +132,7 @@ class Run:
 
 
 class JobError(Exception):
-    """Raised when a job fails or is rejected.
+    """Raised when a job or a call fails or is rejected.
 
     If one of your functions failed, the message includes its traceback and the input that caused the
     failure.
@@ -162,6 +162,20 @@ class JobError(Exception):
         if not self._culprit:
             raise ValueError("there is no Python call to repeat: the job didn't fail on a single input")
         return self._culprit.replay()
+
+
+def call_error(code: str, message: str) -> JobError:
+    """Builds the error of a call that has failed as a whole."""
+    return JobError(message, Run({"error_code": code}, []))
+
+
+def item_error(item: Any, message: str, trace: str = "") -> JobError:
+    """Builds the error of one item of a call."""
+    culprit = BadInput({"failure": {"message": message, "detail": trace}}, lambda: (item, None))
+    parts = [message, trace.rstrip(), f"input: {culprit._input_repr()}"]
+    error = JobError("\n\n".join(filter(None, parts)), None, culprit)
+    error.trace = trace
+    return error
 
 
 def _failure(run: Run) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """The gRPC stubs of the protocol millrace.v1. `make generate` writes the modules of this package.
 
-They need the extra `pymillrace[grpc]`, so the rest of the package never imports them.
+They need the extra `pymillrace[grpc]`, so the rest of the package imports them only for `call`.
 """
 
 import os as _os

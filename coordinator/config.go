@@ -79,8 +79,8 @@ type Config struct {
 	// TargetBatchTime is how long an automatically sized batch should take. Zero selects the ledger's default.
 	TargetBatchTime time.Duration
 
-	// SlotQuotasByUser limits the concurrent leases of each named user, over all jobs. By default there are no quotas.
-	// A name has 1 to 63 bytes.
+	// SlotQuotasByUser limits the concurrent leases of each named user, over all jobs, and separately the user's
+	// bundles of calls. By default there are no quotas. A name has 1 to 63 bytes.
 	SlotQuotasByUser map[string]int
 	// DefaultSlotQuota is the quota of every user that SlotQuotasByUser does not name. The default is no limit.
 	DefaultSlotQuota int
@@ -115,6 +115,7 @@ type Config struct {
 	// MaxMemoryBytes limits the memory used for callers, in bytes. The default is 1 GiB. It is split equally among four
 	// uses: open calls, large messages, job definitions, and results in transit. On top of the limit, an eighth of
 	// MaxMemoryBytes is used for receiving requests, and another eighth for the results of waiting submissions.
+	// The items and outcomes of calls to deployed functions take up to a quarter.
 	MaxMemoryBytes int64
 	// MaxJobs limits the number of unfinished jobs. The default is 20,000. A user may not have more jobs than the
 	// capacity that remains free, so one user gets at most half of the limit.

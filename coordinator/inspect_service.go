@@ -22,10 +22,11 @@ import (
 
 // Size limits for a response of Inspect.
 const (
-	maxInspectRows         = 100    // jobs or workers in a list
-	maxInspectBatches      = 20     // running batches shown for a job
-	maxInspectRowBytes     = 700    // bytes for one job or worker in a list
-	maxInspectSectionBytes = 20_000 // bytes for a job's status, its spec, or its batches and waits
+	maxInspectRows             = 100    // jobs or workers in a list
+	maxInspectBatches          = 20     // running batches shown for a job
+	maxInspectRowBytes         = 700    // bytes for one job or worker in a list
+	maxInspectRowFunctionBytes = 120    // bytes for the names of a worker's functions in a list
+	maxInspectSectionBytes     = 20_000 // bytes for a job's status, its spec, or its batches and waits
 )
 
 // inspectService implements Inspect, the call that web pages and monitors use.
@@ -216,7 +217,7 @@ func buildWorkerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
 	list.StateCounts = wire.CountWorkersByState(wire.MatchingWorkers(all, &pb.WorkerFilter{Search: filter.GetSearch()}))
 	remaining := slices.Concat(others, ready, dead)[min(filter.GetSkip(), list.Matching):]
 	for _, w := range remaining[:min(len(remaining), maxInspectRows)] {
-		w.Processors = nil
+		w.Processors = firstFunctionProcessors(w.Processors, maxInspectRowFunctionBytes)
 		w.DataRoots = nil
 		w.DataRootIds = nil
 		row, _ := redact.MessageExcerpt(nil, w, maxInspectRowBytes)

@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/redact"
 )
 
@@ -28,7 +29,7 @@ func (in *inspectCall) buildWorkerDetail(name string, all []placement.WorkerView
 	detail := &pb.WorkerDetail{}
 	worker := in.buildWorkerView(all[i])
 	in.runAfterEventLoop(func() {
-		worker.Processors = nil
+		worker.Processors = firstFunctionProcessors(worker.Processors, maxInspectSectionBytes/4)
 		detail.Worker, _ = redact.MessageExcerpt(nil, worker, maxInspectSectionBytes)
 	})
 
@@ -101,4 +102,19 @@ func (in *inspectCall) buildWorkerFailure(attempt placement.FailedAttempt) *pb.W
 		}
 	})
 	return failure
+}
+
+// firstFunctionProcessors returns the processors that name functions, in sorted order, until their names exceed maxBytes.
+// A page shows no other processors.
+func firstFunctionProcessors(processors []string, maxBytes int) (kept []string) {
+	names := protocol.FunctionNames(processors)
+	slices.Sort(names)
+	for _, name := range names {
+		if maxBytes < 0 {
+			break
+		}
+		kept = append(kept, protocol.FunctionPrefix+name)
+		maxBytes -= len(name + ",")
+	}
+	return kept
 }

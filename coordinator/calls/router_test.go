@@ -114,6 +114,27 @@ func TestRouter_BacksOffFromAStreamThatReturnsItems(t *testing.T) {
 	}
 }
 
+func TestRouter_EmptiesABusyWorkerForAnItemThatWasLostTwice(t *testing.T) {
+	f := newFixture(true, nil)
+	lost := f.call("ann", 1, nil)
+	for range 2 {
+		wantSizes(t, f.exchange(1), 1)
+		f.stream, _ = f.OpenStream(0, f.stream.offer.terms, "", func() {})
+	}
+	// Let another user's bundle go first, as it could while the lost item's user is at the quota.
+	lost.queue.user.slotQuota, lost.queue.user.bundleCount = 1, 1
+	f.call("bob", 2, nil)
+	busy := f.exchange(10)
+	wantSizes(t, busy, 2)
+	lost.queue.user.bundleCount = 0
+
+	f.call("bob", 3, nil)
+	wantSizes(t, f.exchange(0))
+	alone := f.exchange(0, outcomesFor(busy[0], emptyValue)...)
+	wantSizes(t, alone, 1)
+	wantSizes(t, f.exchange(0, outcomesFor(alone[0], emptyValue)...), 3)
+}
+
 func TestRouter_LimitsAStreamsUnsentMessage(t *testing.T) {
 	f := newFixture(true, nil)
 	for range 12 {

@@ -36,6 +36,9 @@ are reassigned immediately.
 With more than ten workers, the workers that aren't ready come first, and the
 totals for each state are printed on standard error before the table.
 
+The FUNCTIONS column lists the functions that calls and jobs can use by name.
+With --json, each of them appears as "function:NAME" among the processors.
+
 The EXCLUDED column counts the jobs that avoid the worker's host because it may
 be faulty. A job excludes a host after four consecutive failures there, unless
 those failures also occur on another host.

@@ -37,7 +37,7 @@ func TestTable_FitsTerminalWidth(t *testing.T) {
 	workers := WorkerTable([]*pb.Worker{
 		{Name: "rack7-3", State: pb.WorkerState_WORKER_STATE_READY, SessionState: 1, GossipState: 1, Slots: 16, Running: 16, Waiting: 4,
 			Done: 12_345, Failed: 2, Zone: "rack 7", Labels: map[string]string{"gpu": "yes", "disk": "ssd"},
-			Version: "v0.2.0"},
+			Version: "v0.2.0", Processors: []string{"sql", "function:rank", "function:embed", "function:embed@0123456789abcdef"}},
 		{Name: "rack7-4", State: pb.WorkerState_WORKER_STATE_DISK_PRESSURE, SessionState: 3, GossipState: 2, Slots: 16,
 			ExcludedJobs: 2, Reason: "its disk is full, so it gets only batches that no other worker can run"},
 		{Name: "rack7-5", State: pb.WorkerState_WORKER_STATE_DEAD, Slots: 16, Reason: "its connection broke",

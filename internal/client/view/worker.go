@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // MaxSmallFleet is the largest number of workers that can be read at a glance. A longer list begins with totals.
@@ -46,7 +47,7 @@ func WorkerTable(workers []*pb.Worker) *Table {
 		{Title: "DONE", AlignRight: true, OmitRank: 4}, {Title: "FAILED", AlignRight: true, OmitRank: 4},
 		{Title: "CRASHES", AlignRight: true, OmitRank: 3}, {Title: "EXCLUDED", AlignRight: true, OmitRank: 2},
 		{Title: "DIED", OmitRank: 1}, {Title: "UNTIL", OmitRank: 4}, {Title: "SANDBOX", OmitRank: 4}, {Title: "ZONE", OmitRank: 6},
-		{Title: "LABELS", OmitRank: 3}, {Title: "VERSION", OmitRank: 7}, {Title: "WHY", OmitRank: 1},
+		{Title: "FUNCTIONS", OmitRank: 2}, {Title: "LABELS", OmitRank: 3}, {Title: "VERSION", OmitRank: 7}, {Title: "WHY", OmitRank: 1},
 	}}
 
 	// Omit the sandbox's column unless some worker has a sandbox.
@@ -59,7 +60,8 @@ func WorkerTable(workers []*pb.Worker) *Table {
 		t.AddRow(w.GetName(), jobspec.EnumShortName(w.GetState()),
 			formatUint(w.GetSlots()), formatUnlessZero(w.GetGpus()), formatUint(w.GetRunning()), formatUint(w.GetWaiting()),
 			FormatInt(w.GetDone()), FormatInt(w.GetFailed()), formatUnlessZero(w.GetCrashes()), formatUnlessZero(w.GetExcludedJobs()),
-			formatDeathTime(w), formatAllocationEnd(w), sandbox, w.GetZone(), FormatLabels(w.GetLabels()), w.GetVersion(), w.GetReason())
+			formatDeathTime(w), formatAllocationEnd(w), sandbox, w.GetZone(),
+			FormatFunctions(w), FormatLabels(w.GetLabels()), w.GetVersion(), w.GetReason())
 	}
 	return t
 }
@@ -128,6 +130,13 @@ func formatUnlessZero(n uint32) string {
 		return ""
 	}
 	return formatUint(n)
+}
+
+// FormatFunctions formats the names of a worker's functions, in sorted order: embed,rank.
+func FormatFunctions(w *pb.Worker) string {
+	names := protocol.FunctionNames(w.GetProcessors())
+	slices.Sort(names)
+	return Sanitize(strings.Join(names, ","))
 }
 
 // FormatLabels formats labels, sorted by name: disk=ssd,gpu=yes.

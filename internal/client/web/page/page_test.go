@@ -192,6 +192,15 @@ func TestClusterPage_SummarizesLargeFleet(t *testing.T) {
 	}
 }
 
+func TestWorkerPages_ListFunctionsAsText(t *testing.T) {
+	worker := &pb.Worker{Name: "w1", Processors: []string{"sql", "function:embed", "function:<img>"}}
+	for _, v := range []View{Worker{Detail: &pb.WorkerDetail{Worker: worker}}, Cluster{Workers: &pb.WorkerList{Workers: []*pb.Worker{worker}}}} {
+		if html := render(t, Frame{Root: "/"}, v); !strings.Contains(html, "<dt>Functions<dd>&lt;img&gt;,embed") {
+			t.Errorf("%T lacks the functions: %s", v, html)
+		}
+	}
+}
+
 func TestWorkerPage_ListsExclusions(t *testing.T) {
 	html := render(t, Frame{Root: "/"}, Worker{Detail: &pb.WorkerDetail{Worker: &pb.Worker{ExcludedJobs: 2}, ExcludedFrom: []string{"k-1"}}})
 	if !strings.Contains(html, "excluded from 2 jobs") || !strings.Contains(html, `href="/jobs/k-1"`) {

@@ -100,7 +100,7 @@ func (ls limitScale) templateFuncs() template.FuncMap {
 		// Formatting of single values.
 		"clip": ls.truncate, "tail": ls.truncateStart, "number": formatInt, "count": formatCount,
 		"duration": formatDuration, "size": view.FormatBytes, "capital": capitalize, "stateName": formatStateName,
-		"word": jobspec.EnumShortName, "labels": view.FormatLabels, "place": view.FormatRecordLocation,
+		"word": jobspec.EnumShortName, "labels": view.FormatLabels, "functions": view.FormatFunctions, "place": view.FormatRecordLocation,
 		"fields": strings.Fields, "segment": url.PathEscape,
 
 		// The status of jobs and workers.

@@ -76,6 +76,7 @@ type Agent struct {
 
 	processPool      *processPool
 	pythonEnvsByName map[string]python.Environment
+	pythonFunctions  map[string]*python.DeployedFunction
 	asyncDetector    python.AsyncDetector
 
 	// callables are the functions that serve calls, by name. The map doesn't change once Run has begun.
@@ -115,8 +116,12 @@ type activeAttempt struct {
 	streamExecutorConns chan io.ReadWriteCloser
 }
 
-// New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing runs yet.
-func New(config Config) (*Agent, error) {
+// New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing runs yet,
+// except for the processes of its Python functions.
+func New(config Config) (*Agent, error) { return NewContext(context.Background(), config) }
+
+// NewContext is like New, but gives up loading the Python functions when ctx ends.
+func NewContext(ctx context.Context, config Config) (*Agent, error) {
 	config = config.withDefaults()
 	err := config.Validate()
 	if config.Dial == nil {
@@ -152,6 +157,9 @@ func New(config Config) (*Agent, error) {
 		a.store = a.storeRouter
 	}
 	if err := a.openSandbox(); err != nil {
+		return nil, errors.Join(err, folder.Close())
+	}
+	if err := a.deployPythonFunctions(ctx); err != nil {
 		return nil, errors.Join(err, folder.Close())
 	}
 	a.shuffleServer = a.newShuffleServer()
@@ -224,6 +232,9 @@ func (a *Agent) shutDown() error {
 	close(a.slotQueue)
 	// End the processes of all jobs now, so that the waits below overlap.
 	a.processPool.EndIdleProcesses()
+	for _, f := range a.pythonFunctions {
+		a.goroutines.Go(f.Close)
+	}
 	a.goroutines.Wait()
 
 	a.cleanUpAtExit()

@@ -100,6 +100,8 @@ type Config struct {
 
 	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry
+	// PythonFunctions maps the name of each Python function that the worker owns to MODULE:NAME?OPTIONS.
+	PythonFunctions map[string]string
 	// NoSQL means that the worker never opens DuckDB, and offers no SQL, like a build without cgo.
 	NoSQL bool
 	// PrewarmSQL starts the SQL engine at once, because a query is expected.

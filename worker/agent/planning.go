@@ -78,7 +78,7 @@ func (a *Agent) checkPlanFitsLocalMemory(job *workpb.JobContext, plan *workpb.Pl
 func (a *Agent) plannerDeps(files *uploads.JobFiles) planner.Deps {
 	deps := planner.Deps{
 		GoFunctions: a.config.Functions, Threads: a.config.Cores, ForcedStrategy: a.config.PlannerOverrides,
-		DataRoots: a.config.DataRoots, NetworkRules: a.config.NetworkRules,
+		DataRoots: a.config.DataRoots, NetworkRules: a.config.NetworkRules, DeployedFunctions: a.describeDeployedFunctions(),
 		RunsOnSSHHosts: a.config.SSHHostCount > 0, IsResumable: a.config.IsResumable, StoreFolders: a.config.OwnStoreFolders,
 		IsDryRun: a.config.Console.isDryRun(), MaxTempCopyBytes: a.config.TempBytes, DisableSQL: a.config.NoSQL,
 

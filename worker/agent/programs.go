@@ -76,6 +76,10 @@ func (a *Agent) newCommandStep(job *workpb.JobContext, step *workpb.Step) (proce
 
 // newPythonStep makes the step of a Python function.
 func (a *Agent) newPythonStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
+	if jobspec.IsDeployedFunction(step.GetPython().GetFunction()) {
+		return a.newDeployedFunctionStep(step.GetPython())
+	}
+
 	function, err := a.resolveAllowedPython(job, step.GetPython())
 	if err != nil {
 		return nil, err
@@ -164,17 +168,19 @@ func (a *Agent) hasDefaultPython() bool {
 	return has
 }
 
-// inspectPythonEnvs inspects the worker's Python environments. If the worker confines programs, it refuses an
-// environment that a job could change.
-func (a *Agent) inspectPythonEnvs() error {
-	checkPath := a.config.DataRoots.CheckNotWritableByJobs
+// checkCodeNotWritable refuses a path with Python code that a job could change, unless the worker confines no programs.
+func (a *Agent) checkCodeNotWritable(path string) error {
 	if a.config.Sandbox == nil {
-		checkPath = func(string) error { return nil }
+		return nil
 	}
+	return a.config.DataRoots.CheckNotWritableByJobs(path)
+}
 
+// inspectPythonEnvs inspects the worker's Python environments.
+func (a *Agent) inspectPythonEnvs() error {
 	a.pythonEnvsByName = map[string]python.Environment{}
 	for name, path := range a.config.PythonEnvs {
-		env, err := python.InspectEnvironment(path, checkPath)
+		env, err := python.InspectEnvironment(path, a.checkCodeNotWritable)
 		if err != nil {
 			return fmt.Errorf("--python-env %s=%s: %w", name, path, err)
 		}

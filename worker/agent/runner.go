@@ -96,7 +96,7 @@ func (a *Agent) openSandbox() (err error) {
 
 // runsPrograms reports whether any user may run a program or a Python function on this worker.
 func (a *Agent) runsPrograms() bool {
-	return len(a.commandsAllowedForSomeUser()) > 0 || len(a.pythonEnvsByName) > 0
+	return len(a.commandsAllowedForSomeUser()) > 0 || len(a.pythonEnvsByName) > 0 || len(a.config.PythonFunctions) > 0
 }
 
 // sandboxLevel returns the level of the sandbox, or "" if the worker runs no programs.
@@ -130,6 +130,9 @@ func (a *Agent) supportedProcessors() []string {
 		if info.Flat != nil {
 			list = append(list, protocol.FunctionRequirement(name, info.Flat.Signature))
 		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(a.pythonFunctions)) {
+		list = append(list, protocol.FunctionPrefix+name, protocol.FunctionRequirement(name, protocol.PythonFunctionSignature))
 	}
 	for _, name := range slices.Sorted(maps.Keys(a.pythonEnvsByName)) {
 		list = append(list, "python:"+name, "python:"+name+"="+a.pythonEnvsByName[name].Version)

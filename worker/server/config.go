@@ -131,6 +131,8 @@ type Config struct {
 
 	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry `json:"-"`
+	// PythonFunctions maps the name of each Python function that the worker owns to MODULE:NAME?OPTIONS.
+	PythonFunctions map[string]string
 	// NoSQL means that the worker never opens DuckDB.
 	NoSQL bool
 	// OpenStore opens a store by its address. If it is nil, all store access goes through the

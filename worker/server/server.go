@@ -62,7 +62,7 @@ func New(ctx context.Context, config Config) (*Server, error) {
 	if err := s.startGossip(ctx); err != nil {
 		return nil, errors.Join(err, s.releaseResources())
 	}
-	if err := s.initAgent(); err != nil {
+	if err := s.initAgent(ctx); err != nil {
 		return nil, errors.Join(err, s.releaseResources())
 	}
 	return s, nil
@@ -136,7 +136,7 @@ func (s *Server) startGossip(ctx context.Context) (err error) {
 }
 
 // initAgent creates the agent and its coordinator dialer.
-func (s *Server) initAgent() error {
+func (s *Server) initAgent(ctx context.Context) error {
 	c := &s.config
 	credentials := insecure.NewCredentials()
 	if s.certReloader != nil {
@@ -169,7 +169,7 @@ func (s *Server) initAgent() error {
 		sandbox.Secrets = s.secretFiles()
 	}
 
-	s.agent, err = agent.New(agent.Config{
+	s.agent, err = agent.NewContext(ctx, agent.Config{
 		// Identity and resources.
 		Name: c.Name, Incarnation: s.incarnation, Host: c.Host, Zone: c.Zone, Labels: c.Labels, Version: c.versionAndBuild(),
 		Slots: c.Slots, MemoryBytes: c.MemoryBytes, GPUs: gpus, TempDir: c.TempDir, TempBytes: c.TempBytes,
@@ -177,7 +177,7 @@ func (s *Server) initAgent() error {
 		// What jobs may use.
 		Owner: c.Owner, OnlyForUsers: c.OnlyFor, DataRoots: s.dataRoots, NetworkRules: s.networkRules,
 		AllowCommands: command.Allowlist(c.AllowCommands).WithShellAliases(), Sandbox: sandbox,
-		Functions: c.Functions, PythonEnvs: c.PythonEnvs, NoSQL: c.NoSQL,
+		Functions: c.Functions, PythonFunctions: c.PythonFunctions, PythonEnvs: c.PythonEnvs, NoSQL: c.NoSQL,
 
 		// Connections.
 		Dial:           s.dialCoordinator,

@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/client/pool/local"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
+	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/server"
 	"github.com/millrace/millrace/worker/session"
@@ -37,8 +38,18 @@ Jobs can use only the files below --data-root and the programs listed with
 --allow-command. To permit --shell, add --allow-command sh. All workers should
 see the same files at the same paths.
 
-Python functions need --python-env, or --allow-command python3. If a job
-specifies no environment, the worker uses the environment named "default". If
+With --function NAME=MODULE:NAME, the worker loads a Python function or class
+from its working directory, and keeps it loaded for calls, jobs and streams.
+Options follow a ? and are joined with &:
+  python=PATH     an interpreter or virtual environment (default: python3)
+  processes=N     the number of processes that load the function (default: 1)
+  gpus=N          the GPUs for each process, such as 1 or 0.5
+  python-batches  the function takes a list, and returns a value for each item
+  call-size=N     the most items in such a list (default: 64)
+  timeout=TIME    the limit for each call of the function (default: 5m)
+
+Python code that a job brings needs --python-env, or --allow-command python3.
+If a job specifies no environment, the worker uses the one named "default". If
 that doesn't exist, the worker runs python3, provided that it is allowed. Keep
 environments outside the writable data roots, so that jobs cannot modify them.
 
@@ -57,6 +68,9 @@ const workerExample = `  # Join a coordinator on this machine, for queries only
   millrace worker --data-root /data --allow-command '*' \
     --python-env default=/srv/venv
 
+  # Offer the class Embed in docsvc/model.py as the function embed
+  millrace worker --function 'embed=docsvc.model:Embed?python-batches'
+
   # Join from another machine, with a token from millrace admin token create
   millrace worker --token mr1-MIID… --data-root /data
 
@@ -73,6 +87,7 @@ const workerExample = `  # Join a coordinator on this machine, for queries only
 
 var workerFlagGroups = []flagGroup{
 	{"Join a cluster", []string{"join", "token", "name", "host", "label", "zone"}},
+	{"Offer functions", []string{"function"}},
 	{"Give jobs access", []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox"}},
 	{"Limit resources", []string{"slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir"}},
 	{"Leave", []string{"idle-exit", "until", "drain-within"}},
@@ -132,6 +147,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.AddList((*[]string)(&c.Programs.AllowedEnv), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
 	f.AddList(&c.Programs.ReadablePaths, "allow-read", "path", "", "also let programs read this folder, file or device")
 	f.AddMap(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter; jobs that specify no environment use the one named default", checkPythonEnv)
+	f.AddMap(&c.PythonFunctions, "function", "name=module:name", "keep this Python function loaded, and offer it to calls, jobs and streams; options follow as in ?processes=2&timeout=30s", checkPythonFunction)
 	f.AddChoice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files, with bubblewrap or else Landlock (auto: if the system supports either)", sandbox.Modes...)
 
 	f.AddString(&c.Gossip, "gossip", "host:port", "port 7403; a free port if 7403 is taken or the address is loopback", "the address for gossip")
@@ -161,6 +177,12 @@ func checkPythonEnv(name, path string) error {
 		return fmt.Errorf("%s=%s: give a name of at most %d bytes, and a path", name, path, jobspec.MaxLabelBytes)
 	}
 	return nil
+}
+
+// checkPythonFunction validates one --function NAME=MODULE:NAME?OPTIONS.
+func checkPythonFunction(name, text string) error {
+	_, err := python.ParseDeployment(name, text)
+	return err
 }
 
 // checkLabel rejects a --label whose name or value is longer than jobspec.MaxLabelBytes.
@@ -238,10 +260,10 @@ func startupError(ctx context.Context, err error) error {
 }
 
 // joinErrorLines joins the lines of a worker's error into one line. When a worker fails, its pool shows only the last
-// line of the worker's output.
+// line of the worker's output. A pool's worker has no Python functions, so their tracebacks keep their lines.
 func joinErrorLines(err error) error {
 	exit, ok := errors.AsType[*exitError](err)
-	if !ok || !strings.Contains(err.Error(), "\n") {
+	if !ok || !strings.Contains(err.Error(), "\n") || errors.As(exit.err, new(*python.LoadError)) {
 		return err
 	}
 	oneLine := strings.NewReplacer("?\n", "? ", "\n", "; ").Replace(strings.TrimSpace(err.Error()))

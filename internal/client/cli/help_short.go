@@ -113,6 +113,7 @@ var shortHelpFlagsByCommand = map[string][]shortHelpFlag{
 		{"data-root", "let jobs use the files below this folder"},
 		{"allow-command", "let jobs run this program; * allows all"},
 		{"python-env", "let jobs run Python in this venv"},
+		{"function", "offer this Python function by name"},
 		{"slots", "run this many batches at once"},
 		{"max-memory", "the memory limit for batches"},
 		{"temp-dir", "the folder for temporary files"},

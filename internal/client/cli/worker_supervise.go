@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -93,7 +94,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 			return failureError(err)
 		}
 	}
-	if !c.Unconfined && (len(c.AllowCommands) > 0 || c.Owner != "") {
+	if !c.Unconfined && (len(c.AllowCommands) > 0 || c.Owner != "" || len(c.PythonFunctions) > 0) {
 		c.Programs.CgroupPath, _ = sandbox.PrepareOwnCgroup() // ignore the error, because the child prints a warning about it
 	}
 
@@ -204,8 +205,20 @@ func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, child
 	defer telemetryServer.Close()
 	metrics := newWorkerMetrics()
 	config.AfterAttempt = metrics.recordAttempt
-	w, err := server.New(ctx, config)
-	if err != nil {
+	// Loading Python functions may take minutes, so don't finish it if the worker is told to leave.
+	starting, abortStart := context.WithCancel(ctx)
+	defer abortStart()
+	go func() {
+		select {
+		case <-child.DrainRequested:
+			abortStart()
+		case <-starting.Done():
+		}
+	}()
+	w, err := server.New(starting, config)
+	if errors.Is(err, context.Canceled) && ctx.Err() == nil {
+		return nil
+	} else if err != nil {
 		return startupError(ctx, err)
 	}
 

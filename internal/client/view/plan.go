@@ -275,6 +275,9 @@ func writeStep(to io.Writer, label string, step *workpb.Step) {
 		} else if key := p.Python.GetOptions().GetStateBy(); len(key) > 0 {
 			each += ", with a state by " + Sanitize(strings.Join(key, ", "))
 		}
+		if size := p.Python.GetOptions().GetSize(); size > 0 && jobspec.IsDeployedFunction(p.Python.GetFunction()) {
+			each = fmt.Sprintf("list of up to %d records", size)
+		}
 		fmt.Fprintf(to, "  %s: python %s, for each %s\n", label, Sanitize(p.Python.GetFunction()), each)
 	case *workpb.Step_Stream:
 		for _, s := range slices.Concat(p.Stream.GetRows(), p.Stream.GetStateful(), p.Stream.GetPartial()) {

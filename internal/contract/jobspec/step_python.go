@@ -88,6 +88,12 @@ func ParsePythonReference(function string) (path, name string, ok bool) {
 	return path, name, name != "" && !strings.ContainsAny(name, " /\\()")
 }
 
+// IsDeployedFunction reports whether the function of a workpb.PythonStep is one that workers load with --function. Such
+// a step has only the function's name, instead of FILE.py:FUNCTION.
+func IsDeployedFunction(function string) bool {
+	return function != "" && !strings.Contains(function, ":")
+}
+
 // HasGeneratedModule reports whether a function's module is generated and has no file. As is usual in Python, such a
 // module's name is in angle brackets. The Python package millrace generates these modules from pickled functions.
 func HasGeneratedModule(function string) bool {

@@ -48,12 +48,16 @@ const MaxOffsetsBaseBytes = 16 << 20
 // at once. Its positions advance by a random step, so they mean nothing to a user.
 const StdinProducer = "stdin"
 
-// FunctionPrefix precedes the name of a Go function in a worker's list of processors. Any worker that offers
+// FunctionPrefix precedes the name of a Go or deployed Python function in a worker's list of processors. Any worker that offers
 // "function:NAME" can plan a job that calls the function.
 const FunctionPrefix = "function:"
 
 // FunctionSignatureDigits is the length of a Go function's signature, a hash of its key, value and result columns.
 const FunctionSignatureDigits = 16
+
+// PythonFunctionSignature is the signature of every deployed Python function. It keeps a stage that was planned for such
+// a function away from workers whose function of that name is written in Go.
+const PythonFunctionSignature = "python0000000000"
 
 // FunctionRequirement returns the processor that a stage requires for a Go function, "function:NAME@HASH". The hash
 // is the function's signature.

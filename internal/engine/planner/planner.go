@@ -58,6 +58,8 @@ import (
 type Deps struct {
 	// GoFunctions are the Go functions in the worker's binary. It may be nil.
 	GoFunctions *function.Registry
+	// DeployedFunctions are the worker's Python functions, by name.
+	DeployedFunctions map[string]DeployedFunction
 	// Threads is the number of threads for listing and indexing. Zero means all cores.
 	Threads int
 	// ClusterSlots is the number of slots in the cluster that may run the job. It is 0 if there is only this
@@ -177,7 +179,7 @@ func Plan(ctx context.Context, job *workpb.JobContext, deps Deps) (*workpb.Plan,
 func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 	p := &planner{
 		job:               job,
-		spec:              job.GetSpec(),
+		spec:              withDeployedFunctionsAsPython(job.GetSpec(), deps.DeployedFunctions),
 		previousPlan:      job.GetPlan(),
 		pinnedSnapshots:   job.GetPlan().GetSnapshots(),
 		isPlanOnly:        job.GetPlanOnly(),
@@ -431,7 +433,7 @@ func rewriteFailureMessage(err error, change func(message string) string) error 
 // runPlanningPhases builds the plan. It does the cheap checks first. The spec has already passed jobspec.Check.
 func (p *planner) runPlanningPhases(ctx context.Context) (err error) {
 	for _, s := range jobspec.FlattenedStages(p.spec) {
-		if _, err := p.lookupGoFunction(s.GetFunction()); s.GetFunction() != "" && err != nil {
+		if err := p.checkFunctionStage(s); err != nil {
 			return err
 		}
 	}

@@ -236,6 +236,10 @@ func jobStageForStep(step *workpb.Step, spec *pb.JobSpec) *pb.Stage {
 // detectAsyncPython finds out whether a step's function is async. It skips generated modules, because the code that
 // generates them already knows the answer, and has set the option threads to match.
 func (b *stageBuilder) detectAsyncPython(ctx context.Context, s *pb.Stage, step *workpb.PythonStep) (err error) {
+	if deployed, ok := b.deps.DeployedFunctions[s.GetPython()]; ok {
+		step.Async = deployed.IsAsync
+		return nil
+	}
 	if path, _, _ := jobspec.ParsePythonReference(s.GetPython()); step.GetOptions().GetModule() == "" {
 		return processor.Fatal("stage %s: the text of %s is missing or empty: the job's client puts it into python_options.module", b.stageName, path)
 	}
@@ -306,18 +310,25 @@ func (b *stageBuilder) addPythonFunction(ctx context.Context, s *pb.Stage) error
 		out = stepOutput{format: pb.Format_FORMAT_JSON}
 	}
 
+	isDeployed := jobspec.IsDeployedFunction(step.GetFunction())
+	requires := jobspec.PythonProcessor(step.GetOptions())
+	if isDeployed {
+		requires = protocol.FunctionRequirement(step.GetFunction(), protocol.PythonFunctionSignature)
+	}
 	b.reportUploadedDataFiles()
 	arguments := b.lastOutput.visibleColumns()
 	b.addStep(
 		&workpb.Step{JobStage: b.jobStageNumber(s), Needs: resources.FromStageSpec(s), Processor: &workpb.Step_Python{Python: step}},
-		jobspec.PythonProcessor(step.GetOptions()),
+		requires,
 		out,
 	)
 	if jobspec.PassesRecordsThrough(step.GetOptions()) {
 		b.recordPassThrough(pythonPassThrough(step.GetOptions(), arguments))
 	}
-	if err := b.addSideTables(ctx, true); err != nil {
-		return err
+	if !isDeployed { // its processes serve many jobs, and so get the tables of none
+		if err := b.addSideTables(ctx, true); err != nil {
+			return err
+		}
 	}
 
 	// Give each batch one schema, because the function's calls within a batch may return different types.

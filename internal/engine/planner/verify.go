@@ -189,6 +189,9 @@ func stageSpecifiesCode(spec *pb.JobSpec, s *pb.Stage, step proto.Message) bool 
 	case *workpb.CommandStep:
 		return s.GetCommand() != "" && stageSpecifiesCommand(spec, s, p)
 	case *workpb.PythonStep:
+		if jobspec.IsDeployedFunction(p.GetFunction()) {
+			return s.GetFunction() == p.GetFunction() // the worker ignores the step's options
+		}
 		options := pythonOptionsWithoutEnv(s)
 		options.Module = p.GetOptions().GetModule() // ignore the step's module, because the spec's module runs instead
 		return s.GetPython() != "" && s.GetPython() == p.GetFunction() && proto.Equal(options, p.GetOptions())

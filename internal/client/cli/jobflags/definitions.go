@@ -75,7 +75,7 @@ func (f *Flags) addProcessorFlags() {
 	f.addStepFlag("sql", "query", "run a SQL query, or the one in a .sql file; FROM input reads the whole input, FROM batch one batch at a time")
 	f.addStepFlag("command", "program", "run a program for each file or batch; it reads standard input or the file {}, and writes to standard output or the file {out}")
 	f.addStepFlag("python", "FILE.py:FUNCTION", "call a Python function for each record")
-	f.addStepFlag("function", "name", "call a Go function that is compiled into this binary")
+	f.addStepFlag("function", "name", "call a function by name: one of the workers' --function, or a Go function in their binary")
 	f.addMapReduceFlags()
 	f.addStringFlag("columns", "stages[].columns", "columns", "the output columns of the program or Python function, such as 'id BIGINT, name VARCHAR'").setTargetStages(f.stagesForColumnsFlag)
 	f.addFieldFlag("table", "tables", "name a file, folder or pattern as a table, such as users=users.csv (repeatable)")

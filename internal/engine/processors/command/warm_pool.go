@@ -95,11 +95,11 @@ func (w *warmProcess) Discard() {
 
 // sharedCursor is a number that a process shares with the worker through a memory-mapped file. The process sets it
 // without a system call, and the worker can read it even if the process hangs or has crashed. The file holds two uint32
-// values: the cursor itself, and the flag that IsInUserCode reads.
+// values: the cursor itself, and the ID that RunningRequest reads.
 type sharedCursor struct {
-	file         *os.File
-	childFD      int           // the file's descriptor in the process
-	valueAtClose atomic.Uint32 // the value when the file was closed
+	file          *os.File
+	childFD       int              // the file's descriptor in the process
+	valuesAtClose [2]atomic.Uint32 // the values when the file was closed
 }
 
 // open creates the cursor's file, and adds it to the files that the new process inherits.
@@ -127,27 +127,25 @@ func (c *sharedCursor) open(a *processor.Attempt, command *sandbox.Command) erro
 func (w *warmProcess) CursorFD() int { return w.cursor.childFD }
 
 // Cursor returns the number that the process has last written to its cursor.
-func (w *warmProcess) Cursor() uint32 { return w.cursor.read() }
+func (w *warmProcess) Cursor() uint32 { return w.cursor.read(0) }
 
-// IsInUserCode reports whether the process is calling the user's code. The process signals this by writing a non-zero
-// value to the second uint32 in the cursor's file.
-func (w *warmProcess) IsInUserCode() bool {
-	var value [4]byte
-	_, err := w.cursor.file.ReadAt(value[:], 4)
-	return err == nil && value != [4]byte{}
-}
+// RunningRequest returns the ID of the request for which the process is calling the user's code, or 0. The process
+// writes it to the second uint32 in the cursor's file.
+func (w *warmProcess) RunningRequest() uint32 { return w.cursor.read(1) }
 
-func (c *sharedCursor) read() uint32 {
+func (c *sharedCursor) read(index int) uint32 {
 	var value [4]byte
-	if _, err := c.file.ReadAt(value[:], 0); err != nil {
-		return c.valueAtClose.Load()
+	if _, err := c.file.ReadAt(value[:], int64(index*len(value))); err != nil {
+		return c.valuesAtClose[index].Load()
 	}
 	return binary.NativeEndian.Uint32(value[:])
 }
 
 func (c *sharedCursor) close() {
 	if c != nil {
-		c.valueAtClose.Store(c.read())
+		for i := range c.valuesAtClose {
+			c.valuesAtClose[i].Store(c.read(i))
+		}
 		c.file.Close()
 	}
 }

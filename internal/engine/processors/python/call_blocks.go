@@ -244,6 +244,9 @@ func (arg *batchArgument) inputByteCount(_, _ int) int64 { return 0 }
 
 // writeRequest writes an empty frameCallWithBatch, and then the records in the function's batch format.
 func (arg *batchArgument) writeRequest(to io.Writer, request uint32, from, end int, _ pickle) error {
+	if arg.function.deployed != nil {
+		return arg.writeRecordsRequest(to, request, from, end)
+	}
 	if err := writeFrame(to, frameCallWithBatch, request); err != nil {
 		return err
 	}

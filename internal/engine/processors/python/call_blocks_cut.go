@@ -12,6 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/callspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -103,7 +104,9 @@ type blockCutter struct {
 }
 
 func (c *blockCutter) cutInput() error {
-	if c.options.GetBatches() {
+	// A deployed function over batches receives a list of records, so its lines need not become Arrow.
+	takesListOfLines := c.deployed != nil && c.in.Format == pb.Format_FORMAT_LINES
+	if c.options.GetBatches() && !takesListOfLines {
 		return c.cutForBatchFunction()
 	}
 	return c.cutForRecordFunction()
@@ -164,7 +167,11 @@ func (c *blockCutter) cutForRecordFunction() error {
 
 // isBlockFull reports whether the block must end. A bad record ends the block, because that record may fail the job.
 func (c *blockCutter) isBlockFull(p *pickledRecords) bool {
-	return p.len() >= maxBlockRecords || len(p.data)-p.recordOffsets[0] >= c.maxBlockBytes || len(c.pendingBlock.badRecords) > 0
+	maxRecords := maxBlockRecords
+	if c.deployed != nil && c.deployed.CallSize > 0 {
+		maxRecords = c.deployed.CallSize
+	}
+	return p.len() >= maxRecords || len(p.data)-p.recordOffsets[0] >= c.maxBlockBytes || len(c.pendingBlock.badRecords) > 0
 }
 
 // cutLines cuts one part of a text input into blocks. It pickles the lines directly, without converting them to Arrow.
@@ -181,6 +188,7 @@ func (c *blockCutter) cutLines(part processor.Part) error {
 	}
 	buffer := make([]byte, size)
 
+	takesBytes := c.deployed != nil && c.deployed.signature.itemEncoding == callspec.Bytes
 	file := format.PositionedBatch{File: part.Name}
 	records := newPickledRecords(nil, file, 0)
 	for lines, err := range format.ReadTextBlocks(c.ctx, part, dialect, func() []byte { return buffer }) {
@@ -188,8 +196,12 @@ func (c *blockCutter) cutLines(part processor.Part) error {
 			return err
 		}
 		for len(lines.Text) > 0 {
-			if text, offset := lines.PopRecord(dialect); utf8.Valid(text) {
-				records.data = records.data.appendString(unsafeString(text))
+			if text, offset := lines.PopRecord(dialect); takesBytes || utf8.Valid(text) {
+				if takesBytes {
+					records.data = append(records.data.appendBytesHeader(len(text)), text...)
+				} else {
+					records.data = records.data.appendString(unsafeString(text))
+				}
 				records.recordOffsets = append(records.recordOffsets, len(records.data))
 				records.lineRanges = append(records.lineRanges, lineRange{offset, int64(len(text))})
 			} else {
@@ -207,15 +219,21 @@ func (c *blockCutter) cutLines(part processor.Part) error {
 	return c.flushBlock(records)
 }
 
+// argumentAppender returns the appender that pickles each row as a function's argument. See blockCutter for
+// passesLinesAsStrings.
+func (vp *valuePickler) argumentAppender(rows arrow.RecordBatch, passesLinesAsStrings bool) pickleAppender {
+	if passesLinesAsStrings && rows.NumCols() == 1 && rows.ColumnName(0) == "line" {
+		return vp.nullableAppender(rows.Schema().Field(0), rows.Column(0))
+	}
+	return vp.recordAppender(rows)
+}
+
 // cutRows pickles the rows of one record batch, and emits them as one or more blocks.
 func (c *blockCutter) cutRows(rows format.PositionedBatch) error {
 	pickler := &valuePickler{reportNote: c.attempt.EmitNote}
 	inputs := selectInputColumns(rows, c.inputColumns)
 	defer inputs.Release()
-	appendRow := pickler.recordAppender(inputs)
-	if c.passesLinesAsStrings && rows.NumCols() == 1 && rows.ColumnName(0) == "line" {
-		appendRow = pickler.nullableAppender(rows.Schema().Field(0), rows.Column(0))
-	}
+	appendRow := pickler.argumentAppender(inputs, c.passesLinesAsStrings && rows.NumCols() == 1)
 	if pickler.unsupportedTypeErr != nil {
 		return processor.Fatal("%s can't be given the records: %v", c.displayName, pickler.unsupportedTypeErr)
 	}

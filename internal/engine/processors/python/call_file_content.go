@@ -62,8 +62,11 @@ func withLazyContent(in processor.Input) processor.Input {
 }
 
 // needsContentBeforeCall reports whether a file's content must be read before the call. That is the case if the
-// function's argument is not a dict that can request the content later.
+// function's argument is not a dict that can request the content later, or if the function is deployed.
 func (f *functionStep) needsContentBeforeCall() bool {
+	if f.deployed != nil {
+		return true
+	}
 	if inputs := f.options.GetInputs(); len(inputs) > 0 {
 		return slices.Contains(inputs, source.ContentColumn) || slices.Contains(inputs, ContentColumnAlias)
 	}

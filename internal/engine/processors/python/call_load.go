@@ -19,9 +19,10 @@ import (
 // When the last batch detaches, the process returns to the pool, unless it is retired or still loading. A retired
 // process has exited or can't be trusted any more, so it receives no new requests, and its batches acquire another.
 
-// acquireProcess ensures that the batch has a process that has loaded the function and is not retired.
+// acquireProcess ensures that the batch has a process that has loaded the function and is not retired. The
+// processes of a deployed function belong to no batch, so it does nothing for them.
 func (s *callSession) acquireProcess() error {
-	if s.process != nil && !s.process.isRetired.Load() {
+	if s.deployed != nil || s.process != nil && !s.process.isRetired.Load() {
 		return nil
 	}
 
@@ -128,7 +129,7 @@ func (s *callSession) borrowProcess() (*process, error) {
 	p := newProcess(s.processPool, pooled, key)
 	pooled.CallerState = p
 
-	p.loadResponse = p.registerRequest(s.attempt)
+	p.loadResponse = p.registerRequest(s.attempt, nil)
 	err = p.sendBlocking(s.ctx, p.loadResponse, func(to io.Writer) error {
 		if err := s.sendRequirements(to, p.loadResponse.requestID); err != nil {
 			return err
@@ -153,7 +154,7 @@ func (s *callSession) borrowProcess() (*process, error) {
 // releaseProcess gives up the batch's process. If no other batch uses the process, it is returned to the pool or ended.
 func (s *callSession) releaseProcess() {
 	p := s.process
-	if p == nil {
+	if p == nil || s.deployed != nil {
 		return
 	}
 	if mustDiscard := s.detachFromProcess(); mustDiscard {
@@ -226,6 +227,9 @@ func (s *callSession) pickleLoadSettings(p *process) pickle {
 	dict = dict.appendString("timeout").appendFloat(s.attempt.Calls.Policy().CallTimeout.Seconds())
 	dict = dict.appendString("window").appendFloat(requestCallWindow.Seconds())
 	dict = s.appendModeSettings(dict)
+	if s.deployed != nil {
+		dict = s.deployed.appendLoadSettings(dict)
+	}
 	dict = dict.appendString("cursor").appendInt(int64(p.CursorFD()))
 
 	dict = append(dict.appendString("args"), opEmptyDict)

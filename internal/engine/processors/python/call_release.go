@@ -17,11 +17,13 @@ import (
 // check finds the process in the user's code, so the window has begun. The second check, two windows later, can
 // therefore trust the cursor, and releases the records after 7.
 type slowRequestMonitor struct {
+	requestID        uint32
 	checkTimer       <-chan time.Time // fires when releaseBlockedRecords should run; nil if it never has to
 	isCallWindowOver bool             // the request will have stopped starting calls when checkTimer fires
 }
 
-func newSlowRequestMonitor(calls *processor.CallTracker) (monitor slowRequestMonitor) {
+func newSlowRequestMonitor(calls *processor.CallTracker, requestID uint32) (monitor slowRequestMonitor) {
+	monitor.requestID = requestID
 	if wait, ever := calls.TimeUntilRelease(); ever {
 		monitor.checkTimer = time.After(wait)
 	}
@@ -46,8 +48,8 @@ func (m *slowRequestMonitor) releaseBlockedRecords(session *callSession, b *reco
 		return
 	case n > 1:
 		last = b.firstUnfinished + session.process.currentRecordIndex(n)
-		// Check IsInUserCode after reading the cursor, because the cursor is reset once the calls are over.
-		if calling := session.process.IsInUserCode(); !calling || !m.isCallWindowOver {
+		// Check RunningRequest after reading the cursor, because the cursor is reset once the calls are over.
+		if calling := session.process.RunningRequest() == m.requestID; !calling || !m.isCallWindowOver {
 			m.checkTimer = time.After(2 * requestCallWindow)
 			m.isCallWindowOver = calling
 			return

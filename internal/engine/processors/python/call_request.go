@@ -45,6 +45,7 @@ const (
 	failureBadRecord        failureKind = "bad"        // the function raised BadRecord
 	failureTimeout          failureKind = "timeout"    // the call was interrupted
 	failureStuck            failureKind = "stuck"      // the call has timed out, and it or one of its threads is still running
+	failureExpired          failureKind = "expired"    // the call was cancelled at the timeout of a deployed function
 	failureCrash            failureKind = "crash"      // the process has ended
 	failureFatal            failureKind = "fatal"      // no attempt can succeed
 	failureMissingFunction  failureKind = "missing"    // the module lacks the function
@@ -83,7 +84,7 @@ func (s *callSession) formatFailure(f *callFailure, where string) string {
 func (s *callSession) toBadRecord(f *callFailure, b *recordBlock, i int) *processor.BadRecord {
 	bad := b.toBadRecord(i, f.reason)
 	bad.Trace = f.traceback
-	if s.keyStates == nil { // a call can't be replayed without its state
+	if s.keyStates == nil && s.deployed == nil { // a call can't be replayed without its state or its code
 		bad.Call = &pb.PythonCall{Function: s.modulePath + ":" + s.functionName, Argument: b.encodeArgument(s.ctx, i)}
 	}
 	return bad
@@ -123,6 +124,10 @@ func (s *callSession) newTimeoutNote() *pb.Note {
 // b.firstUnfinished past those whose calls succeed. It returns a failure if a call failed, or an error if the batch
 // can't continue, but never both. The argument retry is the number of the retry, or 0 for a first call.
 func (s *callSession) runCallRequest(b *recordBlock, end, retry int) (failure *callFailure, err error) {
+	if s.deployed != nil {
+		return s.runDeployedRequest(b, end)
+	}
+
 	recordCount := end - b.firstUnfinished
 	role := s.classifyCall(recordCount, retry)
 	endCall, err := s.admitCall(role)
@@ -135,7 +140,7 @@ func (s *callSession) runCallRequest(b *recordBlock, end, retry int) (failure *c
 	}
 
 	failuresAtStart := s.processFailureCount()
-	resp := s.process.registerRequest(s.attempt)
+	resp := s.process.registerRequest(s.attempt, nil)
 	began := time.Now()
 	stopServingContent := s.serveFileContent(resp, b.unreadFiles(b.firstUnfinished, end))
 	failure, err = s.sendAndAwaitResponse(resp, b, end)
@@ -160,7 +165,11 @@ func (s *callSession) runCallRequest(b *recordBlock, end, retry int) (failure *c
 		s.abandonRequest(resp)
 		return failure, err
 	}
+	return s.acceptResponse(resp, b, end, took)
+}
 
+// acceptResponse finishes the records whose calls have succeeded, and returns the results of runCallRequest.
+func (s *callSession) acceptResponse(resp *callResponse, b *recordBlock, end int, took time.Duration) (*callFailure, error) {
 	finished, err := s.acceptSuccessfulCalls(resp, b, end, took)
 	if err != nil {
 		return nil, err
@@ -315,7 +324,7 @@ func (s *callSession) awaitProcessAndRateLimit() error {
 		if err := s.attempt.WaitForRateLimit(s.ctx); err != nil {
 			return err
 		}
-		if !s.process.isRetired.Load() { // otherwise it was retired during the wait, so start over
+		if s.deployed != nil || !s.process.isRetired.Load() { // otherwise it was retired during the wait, so start over
 			return nil
 		}
 	}
@@ -328,7 +337,9 @@ func (s *callSession) sendAndAwaitResponse(resp *callResponse, b *recordBlock, e
 	p := s.process
 	calls := s.attempt.Calls
 	send := p.sendBlocking
-	if s.sharesProcess {
+	if s.deployed != nil {
+		send = p.sendDuringTurn
+	} else if s.sharesProcess {
 		send = p.sendInBackground
 	}
 	writeRequest := func(to io.Writer) error {
@@ -348,7 +359,7 @@ func (s *callSession) sendAndAwaitResponse(resp *callResponse, b *recordBlock, e
 	if timeout := calls.Policy().CallTimeout; timeout > 0 {
 		stuckTimer = time.After(timeout + s.timeoutGracePeriod)
 	}
-	monitor := newSlowRequestMonitor(calls)
+	monitor := newSlowRequestMonitor(calls, resp.requestID)
 	began := time.Now()
 	slowTimer := time.After(processor.SlowCallThreshold)
 
@@ -408,6 +419,14 @@ func (s *callSession) formatCurrentRecord(b *recordBlock, end int) string {
 // annotateAndMaybeRetire adds details to a failure, such as the process's standard error. It also retires the process
 // if the failed call is still running, or has timed out and may have left a child process running.
 func (s *callSession) annotateAndMaybeRetire(f *callFailure) *callFailure {
+	if s.deployed != nil { // other users share the process, so it stays, and its output is not shown
+		f.reason = s.turn.describeFailure(f)
+		if f.kind == failureStuck {
+			f.reason = s.newTimeoutNote().GetText()
+		}
+		return f
+	}
+
 	switch f.kind {
 	case failureBadRecord:
 		return f

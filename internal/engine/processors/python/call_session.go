@@ -44,6 +44,7 @@ type callSession struct {
 	out     processor.Output
 
 	process              *process        // nil if the batch has none at the moment
+	turn                 *turn           // the turn of the latest request; nil unless the function is deployed
 	needsIsolatedProcess bool            // the next request must not share its process
 	declaredSchema       *declaredSchema // nil unless the stage declares its columns
 	// argumentSchema is the schema of the records whose results are being written. It is nil for lines.

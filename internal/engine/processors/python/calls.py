@@ -11,6 +11,7 @@
 #      is 1 if the function is async, and the number of bytes is Python's minor version
 #   C  the request to call the function for each record; a pickled list of pickled groups
 #   T  the request to call the function once; an Arrow IPC stream or a message of arguments.py follows the empty frame
+#   B  the items of a bundle of calls, for a deployed function; see deployed.py
 #   X  the cancellation of a request; only in a shared process
 #   F  the contents of a request's files, as a pickled list; an error message or None if they are unavailable
 # The response to a request consists of:
@@ -54,6 +55,8 @@ class Wire:
         frame_type, request, size = HEADER.unpack(header)
         if frame_type == b"T":
             return frame_type, request, [read_table(self.source)]
+        if frame_type == b"B":
+            return frame_type, request, self.source.read(size)
         return frame_type, request, pickle.loads(self.source.read(size)) if size else None
 
     def send(self, frame_type, request, content):
@@ -212,7 +215,7 @@ class Serial:
         self.timeout, self.window = settings["timeout"], settings["window"]
 
         # The cursor is two integers in shared memory, which the worker reads if a call is slow or crashes.
-        # cursor[0] is the index of the current record. cursor[1] is 1 while a request's calls are running.
+        # cursor[0] is the index of the current record. cursor[1] is a request's ID while its calls are running.
         try:
             page = mmap.mmap(settings["cursor"], 8)
             os.close(settings["cursor"])
@@ -265,7 +268,7 @@ class Serial:
         dump, tell, reduced = results.pickler.dump, results.pickled.tell, results.reduced
         sent = buffered = 0
         deadline = now() + self.window
-        cursor[1] = 1
+        cursor[1] = self.request
 
         try:
             for group in groups:
@@ -305,7 +308,7 @@ class Serial:
         """Like call_each, but for a module that has a codec."""
         cursor, now, values, codec = self.cursor, time.monotonic, results.values, results.codec
         deadline, size = now() + self.window, 0
-        cursor[1] = 1
+        cursor[1] = self.request
         try:
             for group in groups:
                 function, records = codec.bind(self.function, pickle.loads(group))

@@ -16,6 +16,8 @@ import (
 type Environment struct {
 	// Interpreter is an absolute path.
 	Interpreter string
+	// Executable is the program that finally runs. It differs from Interpreter if that is a wrapper, such as a pyenv shim.
+	Executable string
 	// Version is Python's version, such as 3.12.1.
 	Version string
 	// SandboxPaths are the folders and files that the interpreter needs in a sandbox.
@@ -68,7 +70,7 @@ func InspectEnvironment(path string, check func(path string) error) (Environment
 			paths = append(paths, folder)
 		}
 	}
-	return Environment{Interpreter: path, Version: layout.version, SandboxPaths: paths}, nil
+	return Environment{Interpreter: path, Executable: layout.executable, Version: layout.version, SandboxPaths: paths}, nil
 }
 
 // isSitePackagesDir reports whether a folder on the import path is one that pip installs into. Any other folder,
@@ -84,7 +86,7 @@ func pathExists(path string) bool {
 
 // interpreterLayout describes where an interpreter's files are.
 type interpreterLayout struct {
-	version, prefix, basePrefix, baseExecutable string
+	version, prefix, basePrefix, baseExecutable, executable string
 
 	stdlibPaths []string // the folders and zip files of the standard library
 	siteDirs    []string // the folders whose .pth files a normal start reads; some may be missing
@@ -108,7 +110,7 @@ for folder in here, os.path.dirname(here):
             prefixes = []
         sys.prefix = sys.exec_prefix = os.path.dirname(here)
         break
-names = ["%d.%d.%d" % sys.version_info[:3], sys.prefix, sys.base_prefix, getattr(sys, "_base_executable", sys.executable)]
+names = ["%d.%d.%d" % sys.version_info[:3], sys.prefix, sys.base_prefix, getattr(sys, "_base_executable", sys.executable), sys.executable]
 for fields in names, sys.path, site.getsitepackages([sys.prefix] + prefixes):
     print(*fields, sep="\0")
 `
@@ -126,7 +128,7 @@ func queryInterpreterLayout(interpreter string) (interpreterLayout, error) {
 	for line := range strings.SplitSeq(strings.TrimSpace(string(out)), "\n") {
 		lines = append(lines, strings.Split(line, "\x00"))
 	}
-	if len(lines) != 3 || len(lines[0]) != 4 {
+	if len(lines) != 3 || len(lines[0]) != 5 {
 		return interpreterLayout{}, errors.New("the program is not a Python 3 interpreter: its output is unexpected")
 	}
 	names := lines[0]
@@ -135,6 +137,7 @@ func queryInterpreterLayout(interpreter string) (interpreterLayout, error) {
 		prefix:         names[1],
 		basePrefix:     names[2],
 		baseExecutable: names[3],
+		executable:     names[4],
 		stdlibPaths:    lines[1],
 		siteDirs:       lines[2],
 	}, nil

@@ -29,6 +29,10 @@ class SourceImporter:
 
 
 def run_module(settings):
+    if "code_dir" in settings:  # a deployed function, whose module is on this machine
+        sys.path[:0] = filter(None, [settings["code_dir"]])
+        __import__(settings["path"])
+        return sys.modules[settings["path"]]
     name = prepare_import_path(settings)
     sys.meta_path.insert(0, SourceImporter(name, settings["path"], settings["text"]))
     __import__(name)

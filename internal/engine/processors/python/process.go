@@ -38,6 +38,7 @@ const (
 	frameLoadModule    = 'M' // a request to load the function
 	frameCallPerRecord = 'C' // a request for one call per record
 	frameCallWithBatch = 'T' // a request for one call; the argument follows the empty frame
+	frameBundle        = 'B' // a request with the items of calls; see deployed_bundle.go
 	frameCancel        = 'X' // cancels a request in a shared process
 	frameFileContent   = 'F' // from the process, requests file contents; to the process, delivers them
 	frameResults       = 'R' // a chunk of pickled results
@@ -74,7 +75,8 @@ type process struct {
 	mu               sync.Mutex
 	lastRequestID    uint32
 	pendingResponses map[uint32]*callResponse
-	exitFailure      *callFailure // set when the process has ended
+	exitFailure      *callFailure  // set when the process has ended
+	ended            chan struct{} // closed when exitFailure is set
 }
 
 // callResponse is the response to one request. Its fields are valid when done is closed.
@@ -85,6 +87,8 @@ type callResponse struct {
 	overlappedAtStart bool
 	done              chan struct{}
 	abandoned         chan struct{}
+	onEnd             func()                          // called once when the request is no longer open; may be nil
+	isUnwanted        bool                            // see leaveRequest; guarded by process.mu
 	readFileContents  atomic.Pointer[func() [][]byte] // reads the content of the request's files; see serveFileContent
 	results           resultBuffer
 	encodedKeyStates  []byte       // the content of the frameKeyStates
@@ -99,20 +103,23 @@ func newProcess(pool command.Pool, pooled *command.PooledProcess, key bytecodeKe
 		bytecodeKey:      key,
 		stdinWriter:      bufio.NewWriterSize(pooled.Stdin(), defaultBlockBytes/2),
 		pendingResponses: map[uint32]*callResponse{},
+		ended:            make(chan struct{}),
 	}
 	go p.readResponses(pool)
 	return p
 }
 
 // registerRequest assigns an ID to a new request, and returns the response that will be filled in for it.
-func (p *process) registerRequest(attempt *processor.Attempt) *callResponse {
+// onEnd may be nil, and must not use the process.
+func (p *process) registerRequest(attempt *processor.Attempt, onEnd func()) *callResponse {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.lastRequestID++
+	p.lastRequestID = max(p.lastRequestID+1, 1) // in the cursor, 0 stands for no request
 	resp := &callResponse{
 		requestID: p.lastRequestID,
 		done:      make(chan struct{}),
 		abandoned: make(chan struct{}),
+		onEnd:     onEnd,
 		results:   resultBuffer{tempDir: attempt.TempDir, reportSpilled: attempt.ReportSpilledOutput},
 	}
 	resp.overlappedAtStart = len(p.pendingResponses) > 0 || p.isRetired.Load()
@@ -135,16 +142,36 @@ func (p *process) failPendingIfExited() {
 	}
 	for _, resp := range p.pendingResponses {
 		resp.failure = new(*p.exitFailure)
+		p.removeRequest(resp)
 		close(resp.done)
 	}
-	clear(p.pendingResponses)
+}
+
+// removeRequest ends a request if it is still open. The caller holds mu.
+func (p *process) removeRequest(resp *callResponse) {
+	if p.pendingResponses[resp.requestID] != resp {
+		return
+	}
+	delete(p.pendingResponses, resp.requestID)
+	if resp.onEnd != nil {
+		resp.onEnd()
+	}
+}
+
+// leaveRequest discards the results of a request. Unlike abandonRequest, it keeps the request open until the process has
+// responded.
+func (p *process) leaveRequest(resp *callResponse) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	resp.isUnwanted = true
+	resp.results.close()
 }
 
 // abandonRequest discards the response to a request.
 func (p *process) abandonRequest(resp *callResponse) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	delete(p.pendingResponses, resp.requestID)
+	p.removeRequest(resp)
 	resp.results.close()
 	close(resp.abandoned)
 }
@@ -218,6 +245,7 @@ func (p *process) readResponses(pool command.Pool) {
 	defer p.mu.Unlock()
 	p.exitFailure = &callFailure{kind: failureCrash, outcomeClass: exit.Class, reason: exit.Error(), exitDetail: exit.Detail}
 	p.failPendingIfExited()
+	close(p.ended)
 }
 
 // readFrame reads the next frame, and adds it to the response of its request. It returns false if there is no valid
@@ -250,31 +278,39 @@ func (p *process) readFrame(allowedTypes ...byte) bool {
 		runnerBytecodeCache.put(p.bytecodeKey, content)
 	case frameType == frameFileContent:
 		return p.sendFileContent(request, resp)
-	case resp == nil: // no batch waits for this response any more
+	case resp == nil, resp.isUnwanted && frameType != frameDone: // no batch waits for this response any more
 	case frameType == frameResults:
 		resp.results.addChunk(content)
 	case frameType == frameKeyStates:
 		resp.encodedKeyStates = content
 	default:
 		p.parseDoneFrame(content, resp)
-		delete(p.pendingResponses, resp.requestID)
+		p.removeRequest(resp)
 		close(resp.done)
 	}
 	return true
 }
 
 // parseDoneFrame fills in resp from a frameDone, which contains the number of successful calls and the size of their
-// results. If the next call has failed, its kind, reason, traceback and error site follow, separated by NUL.
+// results. If the next call has failed, its failure follows.
 func (p *process) parseDoneFrame(content []byte, resp *callResponse) {
 	resp.succeededCalls = int(binary.LittleEndian.Uint32(content))
 	resp.results.validBytes = int64(binary.LittleEndian.Uint64(content[4:]))
-	failureText := strings.ToValidUTF8(string(content[doneFrameCountsBytes:]), "?")
-	if fields := strings.SplitN(failureText, "\x00", 4); len(fields) == 4 {
-		reason := p.Secrets().RedactExactMatches(fields[1])
-		traceback := p.Secrets().RedactExactMatches(fields[2])
-		resp.failure = newCallFailure(failureKind(fields[0]), reason, traceback)
-		resp.failure.errorSite = errorSite(fields[3])
+	if len(content) > doneFrameCountsBytes {
+		resp.failure = p.parseFailure(content[doneFrameCountsBytes:])
 	}
+}
+
+// parseFailure parses a failure's kind, reason, traceback and error site, which are separated by NUL. It returns nil if
+// one of them is missing.
+func (p *process) parseFailure(text []byte) *callFailure {
+	fields := strings.SplitN(strings.ToValidUTF8(string(text), "?"), "\x00", 4)
+	if len(fields) < 4 {
+		return nil
+	}
+	failure := newCallFailure(failureKind(fields[0]), p.Secrets().RedactExactMatches(fields[1]), p.Secrets().RedactExactMatches(fields[2]))
+	failure.errorSite = errorSite(fields[3])
+	return failure
 }
 
 // currentRecordIndex returns the index of the record that the process is working on, within a request of n records.

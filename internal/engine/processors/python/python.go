@@ -9,6 +9,7 @@
 // # Files
 //
 //   - call_*.go make the calls and retry them. Start with call_session.go.
+//   - deployed*.go keep a function loaded that belongs to the worker instead of a job. Start with deployed.go.
 //   - process.go implements the protocol with the runner, the Python program that the .py files form.
 //   - columns*.go convert arguments from Arrow to Python, and results*.go convert results back.
 //   - pickle*.go encode and decode Python's pickle format.
@@ -210,6 +211,8 @@ type functionStep struct {
 
 	keepsEmptyColumns bool // see workpb.PythonStep.KeepsEmptyColumns
 
+	deployed *DeployedFunction // nil unless the function belongs to the worker
+
 	installSettings pickle // nil unless the step has requirements
 
 	runnerSource string // the source of the Python program that calls the function
@@ -238,6 +241,10 @@ type functionStep struct {
 	callSemaphore     *semaphore.Weighted      // held by the calls in the shared process; see exclusiveCallWeight
 	processStopMu     sync.Mutex               // held while a replaced process exits, so that its successor waits
 }
+
+// returnsTables reports whether the function is one of batches that returns tables. A deployed function returns a value
+// for each record instead.
+func (f *functionStep) returnsTables() bool { return f.options.GetBatches() && f.deployed == nil }
 
 // takesWholeBatch reports whether the function gets each batch in one call.
 func (f *functionStep) takesWholeBatch() bool {

@@ -107,7 +107,7 @@ func (s *callSession) writeResults(pickles []byte) error {
 
 	err := scratch.forEachValue(pickles, func(v *pyValue) error {
 		// From a function that may return tables, anything but a dict is a table.
-		if (s.options.GetBatches() || s.options.GetSplits()) && v.kind != kindDict {
+		if (s.returnsTables() || s.options.GetSplits()) && v.kind != kindDict {
 			if scratch.hasUnpairedSurrogate {
 				return unwritableResultError{errUnpairedSurrogate}
 			}
@@ -117,7 +117,8 @@ func (s *callSession) writeResults(pickles []byte) error {
 			return s.writeTableResult(v)
 		}
 
-		if isBareBool(v) && s.merger == nil && !jobspec.HasGeneratedModule(s.modulePath+":"+s.functionName) {
+		mayBecomeFilter := s.merger == nil && s.deployed == nil
+		if isBareBool(v) && mayBecomeFilter && !jobspec.HasGeneratedModule(s.modulePath+":"+s.functionName) {
 			s.notes.reportOnce(s.attempt, note.ReturnsBool, "function", s.functionName)
 		}
 		if v.kind != kindDict {
@@ -131,7 +132,7 @@ func (s *callSession) writeResults(pickles []byte) error {
 			return errors.Join(err, s.skipUnwritableResult(v, errUnpairedSurrogate))
 		}
 
-		if s.options.GetBatches() && len(scratch.rows) == 0 && looksLikeTable(v) {
+		if s.returnsTables() && len(scratch.rows) == 0 && looksLikeTable(v) {
 			s.notes.reportOnce(s.attempt, note.ListOfRecords, "function", s.functionName)
 		}
 		scratch.rows = append(scratch.rows, *v)
@@ -177,7 +178,7 @@ func (s *callSession) writeDictResults(rows []pyValue) error {
 	if err != nil {
 		return err
 	}
-	table, err := s.buildRecordBatch(columns, len(rows), s.options.GetBatches())
+	table, err := s.buildRecordBatch(columns, len(rows), s.returnsTables())
 	switch {
 	case err == nil:
 		return s.out.WriteRecords(table)
@@ -415,7 +416,7 @@ func (s *callSession) buildRecordBatch(result []resultColumn, rows int, requireA
 // name, and the values fit that column's type, the result keeps the type.
 func (s *callSession) convertUndeclaredColumn(c resultColumn) (arrow.Field, arrow.Array, error) {
 	inferrer := fieldInferrer{reportChange: func(change string) { s.notes.reportColumnChange(s.attempt, c.Name, change) }}
-	if s.options.GetBatches() {
+	if s.returnsTables() {
 		inferrer.strictness = acceptBatchRepresentation
 	}
 	var inputField arrow.Field

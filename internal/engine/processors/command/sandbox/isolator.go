@@ -125,11 +125,8 @@ func Open(config Config) (*Isolator, error) {
 			"reason", err, "hint", hint+"; or use --sandbox off")
 	}
 
-	if err := errors.Join(iso.checkSecretsHidden(), iso.checkControlSockets()); err != nil {
-		if iso.Sandbox == ModeOn && !iso.TrustedUsers {
-			return nil, err
-		}
-		iso.Logger.Warn("the sandbox doesn't hide all of the worker's private files", "reason", err)
+	if err := iso.refuseOrWarnOfExposure(errors.Join(iso.checkSecretsHidden(), iso.checkControlSockets())); err != nil {
+		return nil, err
 	}
 	if !iso.IsSandboxed() && len(iso.ReadOnlyRoots) > 0 {
 		iso.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", iso.ReadOnlyRoots)
@@ -146,6 +143,15 @@ func Open(config Config) (*Isolator, error) {
 		iso.etc = iso.newEtcCopy()
 	}
 	return iso, nil
+}
+
+// refuseOrWarnOfExposure returns an error about exposed secrets if the sandbox must hide them, and otherwise logs it.
+func (iso *Isolator) refuseOrWarnOfExposure(err error) error {
+	if err == nil || iso.Sandbox == ModeOn && !iso.TrustedUsers {
+		return err
+	}
+	iso.Logger.Warn("the sandbox doesn't hide all of the worker's private files", "reason", err)
+	return nil
 }
 
 // sandboxErrorHint returns advice for an error of enableBubblewrap.

@@ -50,6 +50,29 @@ func (iso *Isolator) buildPathList() {
 	}
 }
 
+// WithReadablePaths returns an isolator whose programs can also read the given paths. As in Open, it is an error or a
+// warning if that shows one of the worker's secrets.
+func (iso *Isolator) WithReadablePaths(paths []string) (*Isolator, error) {
+	if !iso.IsSandboxed() {
+		return iso, nil
+	}
+
+	wider := *iso
+	wider.visiblePaths = slices.Clone(iso.visiblePaths)
+	var mountArgs []string
+	for _, given := range paths {
+		for _, path := range mountPoints(given) {
+			if !wider.isVisibleToPrograms(path) {
+				mountArgs = append(mountArgs, "--ro-bind-try", path, path)
+				wider.visiblePaths = append(wider.visiblePaths, path)
+			}
+		}
+	}
+	// Mount the paths first, so that they don't cover a writable data root inside them.
+	wider.dataMountArgs = slices.Concat(mountArgs, iso.dataMountArgs)
+	return &wider, iso.refuseOrWarnOfExposure(wider.checkSecretsHidden())
+}
+
 // mountPoints returns the paths at which the sandbox mounts a file or folder, so that programs find it both as it
 // is written and with its links resolved. A link below /etc needs no mount, because the copy of /etc contains it.
 func mountPoints(path string) []string {

@@ -268,13 +268,13 @@ func (a *Agent) stepSession(event session.Event) {
 		a.executeOrder(order)
 	}
 
-	a.calls.followSession(a.ctx, a.sessionMachine.IsAttached())
 	if !a.sessionMachine.IsAttached() {
 		a.dataConn.EndSession()
 	}
 	if a.sessionMachine.IsDraining() {
 		a.markDraining()
 	}
+	a.calls.followSession(a.ctx, a.sessionMachine)
 }
 
 // sessionTime returns the current time on the session machine's clock.

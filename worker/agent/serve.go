@@ -29,7 +29,9 @@ import (
 // If a stream ends, the leader sends its unanswered items again. The worker therefore starts no more of them and drops
 // their outcomes, but a bundle keeps its credit until it has ended. A draining worker gives no more credit, and hands back
 // the items that it hasn't started. It closes each stream after the last outcome, and exits only once the leader has
-// closed the stream too, which shows that the outcomes have arrived.
+// closed the stream too, which shows that the outcomes have arrived. However, it closes no stream before the leader has
+// acknowledged the drain. The leader could otherwise lose a bundle that is on its way, take that for a crash, and repeat
+// the running items of all the worker's functions.
 //
 // This file decides when a stream is open. The files serve_stream.go and serve_bundles.go handle its messages.
 
@@ -45,8 +47,9 @@ const (
 
 // callService connects the servers of all functions to the worker's session. The agent's mutex guards it.
 type callService struct {
-	servers    []*functionServer
-	endSession context.CancelFunc // nil while the worker isn't attached
+	servers        []*functionServer
+	endSession     context.CancelFunc // nil while the worker isn't attached
+	markDrainAcked context.CancelFunc // ends functionServer.drainAckedCtx
 }
 
 // functionServer serves the calls of one function.
@@ -54,8 +57,8 @@ type functionServer struct {
 	callable processor.Callable
 	offer    *workpb.FunctionOffer
 	logger   *slog.Logger
-	// workerCtx ends when the worker stops, and drainCtx when it begins to drain.
-	workerCtx, drainCtx context.Context
+	// workerCtx ends when the worker stops, drainCtx when it begins to drain, and drainAckedCtx when the leader has seen that.
+	workerCtx, drainCtx, drainAckedCtx context.Context
 	// sessions has the context of the latest session, until run takes it.
 	sessions chan context.Context
 
@@ -74,12 +77,14 @@ func (a *Agent) startServingCalls() {
 		return
 	}
 
+	var drainAckedCtx context.Context
+	drainAckedCtx, a.calls.markDrainAcked = context.WithCancel(context.Background())
 	var servers sync.WaitGroup
 	for name, callable := range a.callables {
 		traits := callable.CallTraits()
 		s := &functionServer{
-			callable: callable, logger: a.logger.With("function", name), workerCtx: a.ctx, drainCtx: a.drainCtx,
-			sessions: make(chan context.Context, 1),
+			callable: callable, logger: a.logger.With("function", name), sessions: make(chan context.Context, 1),
+			workerCtx: a.ctx, drainCtx: a.drainCtx, drainAckedCtx: drainAckedCtx,
 			offer: &workpb.FunctionOffer{
 				Worker: a.config.Name, Function: name, OnlyFor: a.config.OnlyForUsers,
 				MaxItems: uint32(traits.MaxItems), TakesBatches: traits.TakesBatches,
@@ -95,8 +100,15 @@ func (a *Agent) startServingCalls() {
 }
 
 // followSession opens the streams when the worker has attached, and ends them when it has lost its session.
-func (c *callService) followSession(workerCtx context.Context, isAttached bool) {
-	switch wasAttached := c.endSession != nil; {
+func (c *callService) followSession(workerCtx context.Context, machine *session.Machine) {
+	if len(c.servers) == 0 {
+		return
+	}
+	if machine.IsDrainAcknowledged() {
+		c.markDrainAcked()
+	}
+
+	switch wasAttached, isAttached := c.endSession != nil, machine.IsAttached(); {
 	case isAttached && !wasAttached:
 		var ctx context.Context
 		ctx, c.endSession = context.WithCancel(workerCtx)

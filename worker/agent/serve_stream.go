@@ -72,7 +72,7 @@ func (s *functionServer) serveStream(ctx context.Context, conn grpc.ClientConnIn
 // receives their cause.
 func (s *functionServer) writeRequests(ctx context.Context, stream workpb.FunctionService_ServeClient, state *streamState) {
 	offer := s.offer
-	drainBegins := s.drainCtx.Done()
+	drainAcked := s.drainAckedCtx.Done()
 	for {
 		request, hasDrained := s.takeRequest(state)
 		if offer != nil || request.Credit > 0 || len(request.Outcomes) > 0 {
@@ -92,8 +92,8 @@ func (s *functionServer) writeRequests(ctx context.Context, stream workpb.Functi
 
 		select {
 		case <-state.writerWakeups:
-		case <-drainBegins:
-			drainBegins = nil
+		case <-drainAcked:
+			drainAcked = nil
 		case <-ctx.Done():
 			return
 		}
@@ -123,7 +123,7 @@ func (s *functionServer) takeRequest(state *streamState) (_ *workpb.ServeRequest
 	state.unsentOutcomes = state.unsentOutcomes[:0]
 
 	if s.drainCtx.Err() != nil {
-		return request, state.runningCount == 0
+		return request, state.runningCount == 0 && s.drainAckedCtx.Err() != nil
 	}
 	request.Credit = uint32(state.unsentCredit)
 	state.unsentCredit = 0

@@ -91,11 +91,14 @@ func (m *Machine) hasDrained() bool {
 		return true
 	}
 
-	c := &m.conn
-	hasNoCoordinator := c.phase < connAttaching
-	isDrainAcknowledged := c.phase == connAttached && c.lastAckedHeartbeatSeq >= d.heartbeatAfterLastGrant
+	hasNoCoordinator := m.conn.phase < connAttaching
 	holdsNothing := len(m.leases.byFence) == 0 && !m.hasLocalOutputs && !d.awaitsCalls
-	return holdsNothing && (hasNoCoordinator || isDrainAcknowledged)
+	return holdsNothing && (hasNoCoordinator || m.IsDrainAcknowledged())
+}
+
+// IsDrainAcknowledged reports whether the worker is draining, and its coordinator has seen that.
+func (m *Machine) IsDrainAcknowledged() bool {
+	return m.drain.isActive && m.IsAttached() && m.conn.lastAckedHeartbeatSeq >= m.drain.heartbeatAfterLastGrant
 }
 
 // nextDrainDeadline returns the next time at which enforceDrainDeadline acts or hasDrained stops waiting.

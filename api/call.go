@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"reflect"
+	"slices"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/callspec"
@@ -38,8 +40,9 @@ func WithWorkerLabels(labels map[string]string) CallOption {
 // if there are no results, for example with the code NotFound if no worker offers the function.
 //
 // Call waits through a failover, an outage or an overload until ctx ends, so give ctx a deadline. However, it fails at
-// once if no coordinator has ever answered the client. An item can run more than once after a failure. A list of more
-// than 1,000 items or 3 MiB is sent in several requests, one after the other.
+// once if no coordinator has ever answered the client. A list of more than 1,000 items or 3 MiB is sent in several
+// requests, one after the other. An item can run more than once: after a failure, and if the values of its request exceed
+// 3 MiB together, because Call then repeats the items whose values didn't fit.
 func Call[I, O any](ctx context.Context, c *Client, function string, items []I, options ...CallOption) ([]CallResult[O], error) {
 	call := &functionCall[O]{
 		client: c, function: function, options: options,
@@ -98,7 +101,10 @@ func (p *callPart) add(index int, data []byte) {
 	p.bytes += len(data)
 }
 
-// send makes one request, and stores its results.
+// crowdedOutPrefix begins the failure that the leader puts in place of values for which a response has no room.
+const crowdedOutPrefix = "the item's result has "
+
+// send makes one request, and stores its results. It repeats the items whose values were crowded out by the others.
 func (c *functionCall[O]) send(ctx context.Context, part callPart) error {
 	if len(part.items) == 0 {
 		return nil
@@ -116,8 +122,25 @@ func (c *functionCall[O]) send(ctx context.Context, part callPart) error {
 		return errorf(Internal, "the coordinator has returned %d outcomes for %d items", got, len(part.items))
 	}
 
+	var crowdedOut []int
 	for i, outcome := range response.GetOutcomes() {
+		if len(part.items) > 1 && strings.HasPrefix(outcome.GetFailure().GetMessage(), crowdedOutPrefix) {
+			crowdedOut = append(crowdedOut, i)
+			continue
+		}
 		c.results[part.indexes[i]] = c.decodeOutcome(outcome)
+	}
+
+	// The number of outcomes that have fitted is the best guess at how many will fit again. It is lower than the size of
+	// this request, so the repetition ends.
+	for positions := range slices.Chunk(crowdedOut, max(len(part.items)-len(crowdedOut), 1)) {
+		again := callPart{encoding: part.encoding}
+		for _, i := range positions {
+			again.add(part.indexes[i], part.items[i])
+		}
+		if err := c.send(ctx, again); err != nil {
+			return err
+		}
 	}
 	return nil
 }

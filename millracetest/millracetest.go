@@ -5,6 +5,8 @@
 //	defer cluster.Close()
 //	got, err := cluster.Run(t.Context(), "{source: {records: [mill, race]}, stages: [{function: shout}]}")
 //
+// To call a function as a service would, pass cluster.Client to [api.Call].
+//
 // Like package worker, this package links no driver. A test that uses SQL, for example, imports worker/drivers/duckdb.
 //
 // This package is part of the public API.
@@ -57,7 +59,8 @@ type Config struct {
 
 // Cluster is a running coordinator with one worker.
 type Cluster struct {
-	// Client is connected to the coordinator. Paths in the jobs that it submits must be absolute, as on any cluster.
+	// Client is connected to the coordinator, and can be passed to [api.Call]. Paths in the jobs that it submits must be
+	// absolute, as on any cluster.
 	Client *api.Client
 
 	embedded  *embedded.Cluster

@@ -106,6 +106,7 @@ func runWithFunctions() {
 			emit(line)
 			return nil
 		}),
+		worker.Map("reverse", reverseBytes),
 		worker.Map("tagged", emitTaggedRow),
 		worker.Map("deaf", func(context.Context, string, func(string)) error { select {} }),
 		worker.Map("silent", func(context.Context, string, func(string)) error { return nil }),

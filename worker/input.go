@@ -7,6 +7,8 @@ import (
 )
 
 // Input is one batch of records. A function created by [Batch] reads it.
+//
+// A batch of calls belongs to no job. It has no parameters, tables, files or positions, and Count and Status do nothing.
 type Input[R any] struct{ input *function.Input[R] }
 
 // All returns the batch's records, in the order of the input. They can be read once. If reading

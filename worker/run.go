@@ -62,8 +62,8 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Run hosts a worker in this process. The worker joins a cluster, and runs the batches of the jobs that call its
-// functions. It keeps looking for a coordinator while none answers.
+// Run hosts a worker in this process. The worker joins a cluster, and runs its functions for jobs and for calls.
+// It keeps looking for a coordinator while none answers.
 //
 // When ctx ends, the worker drains: it takes no new batch, waits up to Config.DrainWithin for the running batches,
 // and cancels the rest, which other workers then run. An operator can drain it too, with `millrace workers drain`.

@@ -77,6 +77,17 @@
 // --timeout, or when the worker gives up the batch, for example at the deadline of a drain. Pass it to anything that
 // may block, and return the resulting error. The batch then ends for the context's reason, not as a failed call.
 //
+// # Calls
+//
+// A client can also call a [Map] or [Batch] function directly, with api.Call, and then receives the values or the failure
+// of each item. A string or a []byte receives the item unchanged, including any newlines, and a struct is decoded from
+// JSON. Outputs are returned in the same way. An error, a [BadRecord] or a panic fails its item at once, without a retry.
+// Calls use no slots: for each function, the worker runs as many batches of calls at once as it has slots.
+//
+// In a call, the context belongs to the worker, because one batch serves several callers. It has neither their values nor
+// their deadlines, and ends only when the worker stops, for example shortly after the deadline of a drain. An item whose
+// caller has gone is not started, but a running one continues, so give anything that may block a timeout of its own.
+//
 // # Concurrency
 //
 // Each batch calls its function from one goroutine. The function may call emit from several goroutines at once, but
@@ -95,7 +106,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 )
 
-// Function is a Go function together with the name by which jobs call it. The method Name returns that name. Pass
+// Function is a Go function together with the name by which jobs and calls refer to it. The method Name returns that name. Pass
 // the Function to cli.Main or [Run], which report an error at startup if its record, key, value or output type is
 // not supported.
 type Function = function.Function
@@ -125,7 +136,7 @@ type Key interface {
 
 // Keyed creates a function that emits values under keys, and combines the values of each key. The
 // result has one row per key, sorted by key. Its columns are key and value, or key and the fields of
-// V if V is a struct.
+// V if V is a struct. Only jobs can use such a function, not calls.
 //
 // Values are encoded when they travel between workers, so V must be one of two kinds of type:
 //
@@ -148,6 +159,11 @@ func Keyed[R any, K Key, V any](
 }
 
 // Batch creates a function that is called once per batch, and reads the batch's records itself.
+//
+// To serve calls, the function must emit exactly one value for each record, in the order of the records, because a batch
+// contains the items of several callers. If the function fails, it is called again with each half of the batch, until the
+// bad item is alone. If it ever emits another number of values, the worker passes it one item at a time from then on, and
+// fails an item that doesn't get exactly one value. However, the worker can't notice a function that reorders its values.
 func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], emit func(O)) error) Function {
 	return function.Batch(name, func(ctx context.Context, batch *function.Input[R], emit func(O)) error {
 		return f(ctx, &Input[R]{input: batch}, emit)

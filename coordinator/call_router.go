@@ -42,12 +42,8 @@ func newCallRouter(termCtx context.Context, config *Config) *callRouter {
 		}
 		return config.DefaultSlotQuota
 	}
-	return &callRouter{
-		termCtx:   termCtx,
-		startedAt: time.Now(),
-		router:    calls.New(calls.Config{MaxItems: maxItemsInCalls, MaxBytes: config.MaxMemoryBytes / memoryBudgetCount, SlotQuota: slotQuota}),
-		wakeAt:    model.Never,
-	}
+	router := calls.New(calls.Config{MaxItems: maxItemsInCalls, MaxBytes: config.MaxMemoryBytes / memoryBudgetCount, SlotQuota: slotQuota})
+	return &callRouter{termCtx: termCtx, startedAt: time.Now(), router: router, wakeAt: model.Never}
 }
 
 // step calls f under the lock, and then sets the timer for the router's next tick.

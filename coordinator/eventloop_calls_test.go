@@ -20,6 +20,7 @@ import (
 func TestStoreOutage_DeposedLeaderWarnsCallMayTakeEffect(t *testing.T) {
 	l := &leader{dispatcher: &dispatch.Dispatcher{}}
 	l.leaderTermCtx, l.endLeaderTerm = context.WithCancelCause(t.Context())
+	l.callRouter = newCallRouter(l.leaderTermCtx, &Config{})
 	l.healthyPeriod.Store(newHealthyPeriod(l.leaderTermCtx))
 	owner := func(_ context.Context, call func()) error {
 		call()

@@ -211,7 +211,7 @@ func TestRouter_FitsOutcomesIntoAResponse(t *testing.T) {
 				if !strings.HasPrefix(failure.GetMessage(), "bad") || !strings.HasSuffix(failure.GetDetail(), "cause") {
 					t.Fatalf("%s: item %d has lost its cause: %.100v", name, i, got)
 				}
-			case strings.Contains(failure.GetMessage(), "doesn't fit"):
+			case strings.HasPrefix(failure.GetMessage(), "the item's result has "):
 				tooLarge = append(tooLarge, i)
 			case !proto.Equal(got, sent):
 				t.Fatalf("%s: item %d has another outcome than was sent", name, i)

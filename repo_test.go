@@ -64,7 +64,7 @@ func TestImports_PurePackagesUseNoIOOrClock(t *testing.T) {
 		"math/rand", "math/rand/v2", "crypto/rand", "io/fs", "syscall",
 	}
 	pure := []string{
-		"coordinator/calls", "coordinator/dispatch", "coordinator/election", "coordinator/log/consensus", "worker/session",
+		"coordinator/internal/calls", "coordinator/dispatch", "coordinator/election", "coordinator/log/consensus", "worker/session",
 		"coordinator/ledger", "coordinator/ledger/batching", "coordinator/ledger/history", "coordinator/ledger/internal/bottleneck",
 		"coordinator/ledger/model", "coordinator/ledger/state", "coordinator/ledger/placement", "coordinator/ledger/workers",
 		"coordinator/ledger/internal/blame", "coordinator/ledger/internal/verdict",

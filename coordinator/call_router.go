@@ -7,7 +7,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/calls"
+	"github.com/millrace/millrace/coordinator/internal/calls"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/contract/protocol"

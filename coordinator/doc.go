@@ -26,7 +26,7 @@
 //	server/            the process: its store, addresses, TLS and gossip
 //	admission/         callers' roles and limits, and the audit log
 //	ledger/            scheduling and failures
-//	calls/             which worker runs the items of a call, and with which other items
+//	internal/calls/    which worker runs the items of a call, and with which other items
 //	log/, dispatch/    durable facts, and which coordinator leads; which orders wait for the log
 //	election/          when a standby takes over
 //	wire/, rawproto/   converting messages for the ledger; handling messages that are still encoded

@@ -6,7 +6,7 @@ import (
 	"maps"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/coordinator/calls"
+	"github.com/millrace/millrace/coordinator/internal/calls"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 )

@@ -10,7 +10,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/calls"
+	"github.com/millrace/millrace/coordinator/internal/calls"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/protocol"

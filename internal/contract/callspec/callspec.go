@@ -1,6 +1,6 @@
 // Package callspec decides how large a call of a deployed function may be, and how an item or a value reaches a
 // receiver whose type differs from the sender's. Clients, the leader and workers share these rules. It leaves routing
-// to coordinator/calls.
+// to coordinator/internal/calls.
 package callspec
 
 import (

@@ -2,8 +2,6 @@
 // when a call is refused. It is a pure state machine that lasts for one term, and records nothing in the log. Package
 // coordinator authenticates callers and workers, carries the messages, and reports each worker's state.
 //
-// This package is not part of the public API, and makes no compatibility promise.
-//
 // # The protocol
 //
 // A worker announces its functions when it attaches, and then opens a [Stream] for each of them. On that stream it

@@ -45,7 +45,8 @@ func (s *functionServer) handleResponse(stream *streamState, response *workpb.Se
 
 func (b *runningBundle) run() {
 	defer b.finish() // also after runtime.Goexit
-	b.server.callable.RunBundle(b.server.workerCtx, processor.CallBundle{CallBundle: b.CallBundle, IsCancelled: b.isCancelled, Report: b.report})
+	bundle := processor.CallBundle{CallBundle: b.CallBundle, IsCancelled: b.isCancelled, Report: b.report}
+	b.server.callable.RunBundle(b.server.workerCtx, bundle)
 }
 
 // isCancelled reports whether an item must not start, because its caller has gone or another worker is to run it.
@@ -74,7 +75,7 @@ func (b *runningBundle) report(outcomes ...*workpb.ItemOutcome) {
 	case b.stream != s.stream:
 	case s.workerCtx.Err() != nil: // the end of its context may have failed the function, which is not the item's fault
 	case b.unansweredCount == 0:
-		b.lastOutcomes = sized
+		b.lastOutcomes = append(b.lastOutcomes, sized...)
 	default:
 		b.stream.unsentOutcomes = append(b.stream.unsentOutcomes, sized...)
 		b.stream.wakeWriter()

@@ -76,12 +76,12 @@ func (f Function) Name() string { return f.name }
 
 // Map makes a function that is called for each record.
 func Map[R, O any](name string, f func(ctx context.Context, record R, emit func(O)) error) Function {
-	function := newUnkeyedFunction(name, false, func(ctx context.Context, attempt *attemptState, read recordReader[R], e *emitter[O]) error {
+	mapper := newUnkeyedFunction(name, false, func(ctx context.Context, attempt *attemptState, read recordReader[R], e *emitter[O]) error {
 		emit := e.emit
 		return callForEachRecord(ctx, attempt, read, e, func(record R) error { return e.callOutcome(f(ctx, record, emit)) })
 	})
-	function.newBundleRunner = func(string) bundleRunner { return mapCallable[R, O]{newItemCodec[R, O](name), f}.runBundle }
-	return function
+	mapper.newBundleRunner = func(string) bundleRunner { return mapCallable[R, O]{newItemCodec[R, O](name), f}.runBundle }
+	return mapper
 }
 
 // Batch makes a function that sees all records of a batch.

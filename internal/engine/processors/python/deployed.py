@@ -55,8 +55,11 @@ def read_hint(annotation: Any, function: Any, is_list: bool) -> str:
 
 def read_hints(function: Any, is_list: bool) -> tuple[str, str]:
     """Returns the hints for a function's items and values."""
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):  # it would evaluate the hints, whose names may not exist
+        options["annotation_format"] = __import__("annotationlib").Format.STRING
     try:
-        signature = inspect.signature(function)
+        signature = inspect.signature(function, **options)
     except ValueError:  # some functions that are written in C have none
         return "", ""
     try:
@@ -150,7 +153,9 @@ def record_to_argument(record: Any, hint: str) -> Any:
         (record,) = record.values()
     elif encoding in (BYTES, TEXT):
         columns = runner.preview(", ".join(record))
-        raise runner.Refused(f"it takes {hint}, but the records have the columns {columns}: select one with a query")
+        raise runner.Refused(
+            f"it takes {hint}, but the records have the columns {columns}: select one with a query"
+        )
 
     if encoding not in (BYTES, TEXT):
         return record
@@ -264,7 +269,9 @@ class Server:
         try:
             encoding, data = encode(value, self.returns_text)
             if len(data) > self.max_value_bytes:
-                raise runner.Refused(f"it returned {len(data)} bytes, and the limit is {self.max_value_bytes}")
+                raise runner.Refused(
+                    f"it returned {len(data)} bytes, and the limit is {self.max_value_bytes}"
+                )
         except Exception as error:
             return self.failure_outcome(error)
         return ENTRY.pack(encoding, len(data)) + data
@@ -283,7 +290,9 @@ class Server:
 
         try:
             if self.takes_lists:
-                for value in await self.call_with_list([record_to_argument(r, self.item_hint) for r in records]):
+                for value in await self.call_with_list(
+                    [record_to_argument(r, self.item_hint) for r in records]
+                ):
                     add(value)
                 calls, size = 1, results.flush()
             else:
@@ -305,7 +314,9 @@ class Server:
         result = await self.call(arguments)
         if runner.is_single_value(result) or hasattr(type(result), "columns"):
             kind = runner.type_name(result)
-            raise runner.Refused(f"it returned one {kind}; return a list or an array with a value for each item")
+            raise runner.Refused(
+                f"it returned one {kind}; return a list or an array with a value for each item"
+            )
         values = list(result)
         if len(values) != count:
             raise runner.Refused(f"it returned {len(values)} values for {count} items; return one for each")
@@ -320,10 +331,11 @@ class Server:
     async def await_within_timeout(self, pending: Awaitable[Any]) -> Any:
         """Cancels a call that exceeds the timeout.
 
-        The time is counted in ticks. If another call blocks the event loop, however long, this call then loses
-        only one tick, and isn't blamed for the delay.
+        The time is counted in ticks. If another call blocks the event loop, however long, this call then
+        loses only one tick, and isn't blamed for the delay.
         """
         loop, task, ticks = asyncio.get_running_loop(), asyncio.current_task(), 0
+        timer: asyncio.TimerHandle
 
         def tick() -> None:
             nonlocal ticks, timer

@@ -71,7 +71,7 @@ func (a *app) endpointCommand() *cobra.Command {
 		first, err := conn.findAnsweringServer(ctx, e.Servers)
 		if err != nil {
 			_ = a.printJSON(map[string]string{"error_code": api.CodeOf(err).String()}) // the error below matters more
-			return conn.wrapRPCError(ctx, err)
+			return conn.wrapRPCError(ctx, api.AsError(err))
 		}
 		e.Servers = slices.Concat(e.Servers[first:], e.Servers[:first])
 		if proxy, _ := httpproxy.FromEnvironment().ProxyFunc()(&url.URL{Scheme: "https", Host: e.Servers[0]}); proxy != nil {

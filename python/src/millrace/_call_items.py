@@ -14,6 +14,9 @@ from .v1 import job_service_pb2 as pb
 MAX_ITEMS = 1000
 MAX_BYTES = 3 << 20
 
+# How the leader's message begins if a value doesn't fit into a response beside the others.
+_CROWDED_OUT = "the item's result has "
+
 _BYTES, _TEXT, _JSON = pb.VALUE_ENCODING_BYTES, pb.VALUE_ENCODING_TEXT, pb.VALUE_ENCODING_JSON
 _BYTES_TYPES = (bytes, bytearray, memoryview)
 _SCALAR_TYPES = frozenset((str, int, float, bool, type(None)))
@@ -69,15 +72,19 @@ class CallItems:
 
     def record_response(self, response: bytes) -> None:
         """Decodes the CallResponse for the next part. It raises an item's error, unless errors are values."""
-        _, indexes = self.parts.pop()
+        sent_as, indexes = self.parts.pop()
         outcomes = pb.CallResponse.FromString(response).outcomes
         if len(outcomes) != len(indexes):
             raise JobError(f"the coordinator has answered {len(indexes)} items with {len(outcomes)} outcomes")
 
+        crowded_out = []
         for position, index in enumerate(indexes):
             outcome = outcomes[position]
             if outcome.HasField("failure"):
-                self._fail(index, outcome.failure.message, outcome.failure.detail)
+                if len(indexes) > 1 and outcome.failure.message.startswith(_CROWDED_OUT):
+                    crowded_out.append(index)
+                else:
+                    self._fail(index, outcome.failure.message, outcome.failure.detail)
                 continue
             values, encoding = outcome.values, outcome.encoding
             try:
@@ -87,6 +94,10 @@ class CallItems:
                     self.values[index] = tuple(_decode(value, encoding) for value in values)
             except (ValueError, RecursionError) as problem:
                 self._fail(index, f"cannot decode the function's value ({problem}): let it return bytes")
+
+        if crowded_out:  # send them again, in parts of as many items as have fitted
+            size = max(len(indexes) - len(crowded_out), 1)
+            self.parts += [(sent_as, crowded_out[n : n + size]) for n in range(0, len(crowded_out), size)]
 
     def _fail(self, index: int, message: str, trace: str = "") -> None:
         error = item_error(self._items[index], message, trace)

@@ -132,8 +132,8 @@ class Client(Readers):
         An item of type `bytes`, `bytearray` or `memoryview` is sent unchanged, and any other item as JSON.
         Tuples and NumPy arrays become lists, and dataclasses become objects. If JSON would change an item in
         another way, as it would a NaN or a `dict` with numbers as keys, the call fails before anything is
-        sent. A long list is sent in several requests, one after another, but a single item is limited to
-        3 MiB.
+        sent. A long list is sent in several requests, one after another, and items whose values don't fit
+        into one response are run again. A single item or value is limited to 3 MiB.
 
         A value arrives as `bytes` or `str` if the function returns that type, and is otherwise decoded from
         JSON. A Go function can also emit no value or several values for an item. You then receive them as a

@@ -33,6 +33,7 @@ var standaloneBenchmarks = []standaloneBenchmark{
 	{"scale", "the CPU time that a coordinator with a log spends on each lease, for 100 and 1,000 simulated workers with real gRPC connections and heartbeats; -size scales their number (wanted: 2,000 leases a second on one core)", (*bench).measureCoordinatorScale},
 	{"idle", "from the submission of a job until its batch runs, on an idle cluster (wanted: 0.6 ms with a log)", (*bench).measureIdleStartDelay},
 	{"peers", "small durable jobs from 64 clients, against River on PostgreSQL and asynq on Redis (wanted: 1.5 times River's rate), and a lone client's latency; see -older", (*bench).compareSmallJobsWithPeers},
+	{"serving", "calls of deployed functions, against Ray Serve, Ray tasks and jobs, with a slow store, and beside a backfill (each row prints what is wanted); see -ray", (*bench).measureServing},
 	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).measureBatchOverhead},
 	{"calls", "Python functions that wait, against the ideal time (wanted: 1.3 in 20 processes; 1.25 and 80 MB for async calls)", (*bench).measurePythonCalls},
 	{"adjacent", "adjacent slow records among fast ones, against the ideal time (wanted: 1.2)", (*bench).measureAdjacentSlowRecords},
@@ -66,6 +67,7 @@ type cluster struct {
 	bench               *bench
 	binaryPath          string // the Millrace binary; by default the one built from scripts/bench/functions
 	tempDir             string
+	storeURL            string // by default a folder in tempDir
 	extraEnv            []string
 	logOutput           *os.File // receives the standard error of the processes; nil means that of this process
 	serverAddress       string
@@ -127,7 +129,8 @@ func (c *cluster) logLevel() string {
 }
 
 func (c *cluster) startCoordinator(args ...string) (*exec.Cmd, map[string]string, error) {
-	return c.startProcess(append([]string{"coordinator", "--log", c.logLevel(), "--store", filepath.Join(c.tempDir, "store")}, args...)...)
+	store := cmp.Or(c.storeURL, filepath.Join(c.tempDir, "store"))
+	return c.startProcess(append([]string{"coordinator", "--log", c.logLevel(), "--store", store}, args...)...)
 }
 
 // addWorker starts a worker with one slot, unless the flags set --slots.

@@ -202,35 +202,38 @@ func (b *bench) measureMillraceJobs(binary string) (none smallJobCosts, _ error)
 		return none, err
 	}
 	defer client.Close()
-	if _, err := runSquareJobs(client, peerClientCount, b.scaledCount(peerWarmUpJobCount)); err != nil {
+	if _, err := runSquares(client, runSquareJob, peerClientCount, b.scaledCount(peerWarmUpJobCount)); err != nil {
 		return none, err
 	}
 
-	latencies, err := runSquareJobs(client, 1, b.scaledCount(loneClientJobCount))
+	latencies, err := runSquares(client, runSquareJob, 1, b.scaledCount(loneClientJobCount))
 	if err != nil {
 		return none, err
 	}
 	costs, err := measureRateAndCPU(b.scaledCount(peerJobCount), func() error {
-		_, err := runSquareJobs(client, peerClientCount, b.scaledCount(peerJobCount))
+		_, err := runSquares(client, runSquareJob, peerClientCount, b.scaledCount(peerJobCount))
 		return err
 	})
 	costs.loneMedianMillis = medianOf(len(latencies), func(i int) float64 { return latencies[i].Seconds() * 1e3 })
 	return costs, err
 }
 
-// runSquareJobs runs jobs from several goroutines, each of which checks a job's result before it submits the next job.
-// It returns the latency of each job.
-func runSquareJobs(client *api.Client, goroutines, jobCount int) ([]time.Duration, error) {
+// squareFunc lets a cluster square a number, and checks the result.
+type squareFunc func(ctx context.Context, client *api.Client, n int) error
+
+// runSquares squares numbers from several goroutines, each of which waits for a result before it sends the next number.
+// It returns the latency of each request.
+func runSquares(client *api.Client, square squareFunc, goroutines, count int) ([]time.Duration, error) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	defer cancel(nil)
-	latencies := make([]time.Duration, jobCount)
+	latencies := make([]time.Duration, count)
 	var last atomic.Int64
 	var group sync.WaitGroup
 	for range goroutines {
 		group.Go(func() {
-			for n := int(last.Add(1)); n <= jobCount && ctx.Err() == nil; n = int(last.Add(1)) {
+			for n := int(last.Add(1)); n <= count && ctx.Err() == nil; n = int(last.Add(1)) {
 				began := time.Now()
-				if err := runSquareJob(ctx, client, n); err != nil {
+				if err := square(ctx, client, n); err != nil {
 					cancel(err)
 				}
 				latencies[n-1] = time.Since(began)

@@ -48,7 +48,7 @@ func (b *bench) measureBucketQueries() error {
 		return err
 	}
 	defer server.Close()
-	proxy := startLatencyProxy(server.Endpoint())
+	proxy := startLatencyProxy(server.Endpoint(), func(*http.Request) time.Duration { return bucketLatency })
 	defer proxy.Close()
 
 	// Both programs find the proxy and the credentials in the environment that they inherit.
@@ -74,12 +74,12 @@ func (b *bench) measureBucketQueries() error {
 			programsFor(comparedQuery{sql: countByKindSQL, inputFormat: "ndjson"})}))
 }
 
-// startLatencyProxy starts a proxy that adds bucketLatency to each request.
-func startLatencyProxy(endpoint string) *httptest.Server {
+// startLatencyProxy starts a proxy that delays each request by its latency.
+func startLatencyProxy(endpoint string, latency func(*http.Request) time.Duration) *httptest.Server {
 	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: location.Parse(endpoint).Bucket})
 	forward.Transport = &http.Transport{DisableCompression: true, MaxIdleConnsPerHost: 4 * bucket.DefaultConcurrency}
 	return httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		time.Sleep(bucketLatency)
+		time.Sleep(latency(r))
 		forward.ServeHTTP(w, r)
 	}))
 }

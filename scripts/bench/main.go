@@ -38,6 +38,7 @@ type bench struct {
 	attackDuration   time.Duration     // how long the attacks of the benchmark "crowd" last
 	olderBinary      string            // the path of an older Millrace binary; may be empty
 	sparkPython      string            // the Python interpreter that has pyspark installed
+	rayPython        string            // the Python interpreter that has Ray Serve and the package's extra grpc installed
 	prebuiltBinaries map[string]string // paths of programs that are already built, by name
 	scaling          scalingSettings
 }
@@ -53,6 +54,7 @@ func main() {
 	flag.DurationVar(&b.attackDuration, "crowded", 10*time.Second, "how long crowd lasts")
 	flag.StringVar(&b.olderBinary, "older", "", "an earlier `binary` to compare with: of cmd/millrace for driver, or of scripts/bench/functions for peers")
 	flag.StringVar(&b.sparkPython, "spark", "python3", "the `python` that has pyspark, for tpch1 and tpch10; empty to leave Spark out")
+	flag.StringVar(&b.rayPython, "ray", "python3", "the `python` that has scripts/bench/python/serving/requirements.txt, for serving")
 	for name, pkg := range packagesByBinary {
 		flag.Func(name, "use this `binary` instead of building "+pkg, func(path string) (err error) {
 			b.prebuiltBinaries[name], err = filepath.Abs(path)
@@ -166,7 +168,7 @@ func (b *bench) runBenchmarks(names []string) error {
 
 // buildBinaries compiles the programs that the named benchmarks measure.
 func (b *bench) buildBinaries(benchmarks []string) error {
-	onlyBinaryByBenchmark := map[string]string{"scale": "millrace", "scaling": "millrace", "peers": "functions"}
+	onlyBinaryByBenchmark := map[string]string{"scale": "millrace", "scaling": "millrace", "peers": "functions", "serving": "functions"}
 	for name, pkg := range packagesByBinary {
 		needed := len(benchmarks) == 0 || slices.ContainsFunc(benchmarks, func(benchmark string) bool {
 			return cmp.Or(onlyBinaryByBenchmark[benchmark], name) == name

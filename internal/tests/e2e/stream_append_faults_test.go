@@ -3,7 +3,6 @@
 package e2e
 
 import (
-	"context"
 	"encoding/json"
 	"fmt"
 	"math/rand/v2"
@@ -22,7 +21,6 @@ import (
 	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
-	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // The producers advance in steps. The first steps let windows begin to close, each of the next eight has a fault, and
@@ -68,7 +66,7 @@ func TestStream_AppendsArriveExactlyOnceUnderFaults(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Logf("the seed is -strikes=%d", *faultSeed)
-			s := newAppendCluster(newParallelEnv(t, nil), c.onBucket)
+			s := &appendCluster{tlsPairCluster: newTLSPairCluster(newParallelEnv(t, nil), c.onBucket)}
 			s.random = rand.New(rand.NewPCG(*faultSeed, uint64(i)))
 			s.startStream(c.job)
 			s.produceUnderFaults()
@@ -78,74 +76,11 @@ func TestStream_AppendsArriveExactlyOnceUnderFaults(t *testing.T) {
 	}
 }
 
-// appendCluster is a cluster with TLS, two coordinators and two workers. It runs one stream and its clients.
+// appendCluster runs one stream and its clients.
 type appendCluster struct {
-	*cluster
-	random       *rand.Rand
-	bucket       *storetest.Bucket // nil if the store is a folder
-	ports        []string          // the coordinators' API ports, and then their gossip ports
-	coordinators [2]*process
-	clients      map[string]*process // the producers and the reader
-	workersAdded int
-	ctx          context.Context
-	operator     *api.Client
-	jobID        string
-}
-
-func newAppendCluster(w *testEnv, onBucket bool) *appendCluster {
-	s := &appendCluster{
-		cluster: &cluster{testEnv: w, members: map[string]*process{}},
-		ports:   must.Get(harness.FreePorts(4)), clients: map[string]*process{},
-	}
-	if got := w.run("admin", "certs", "pki"); got.status != 0 {
-		w.Fatalf("certs: %+v", got)
-	}
-	s.coordinatorFlags = append(memberTLSFlags("coordinator"), "--log", "info")
-	if onBucket {
-		s.bucket = storetest.NewBucket(w.T, "s3")
-		s.coordinatorFlags = append(s.coordinatorFlags, "--store", s.bucket.URL("store")+"?endpoint="+s.bucket.Server.Endpoint())
-	} else {
-		// Workers on the same host can read the folder, which a coordinator with TLS must allow.
-		s.coordinatorFlags = append(s.coordinatorFlags, "--share-store")
-	}
-	for i := range s.coordinators {
-		s.startCoordinatorAt(i)
-		s.addWorker()
-	}
-
-	var cancel context.CancelFunc
-	s.ctx, cancel = context.WithTimeout(api.WithRetryTimeout(w.Context(), api.RetryForever), 4*w.waitTimeout)
-	w.Cleanup(cancel)
-	s.operator = s.dial(s.ports[:2]...)
-	return s
-}
-
-func loopbackAddresses(ports ...string) string {
-	return "127.0.0.1:" + strings.Join(ports, ",127.0.0.1:")
-}
-
-func (s *appendCluster) dial(ports ...string) *api.Client {
-	client := must.Get(api.Dial(loopbackAddresses(ports...), api.WithPKI(s.path("pki"), "operator")))
-	s.Cleanup(func() { client.Close() })
-	return client
-}
-
-// startCoordinatorAt starts one of the two coordinators. Only they receive the bucket's credentials.
-func (s *appendCluster) startCoordinatorAt(i int) {
-	if s.bucket != nil {
-		s.workerEnv = s.bucket.Server.Env()
-		defer func() { s.workerEnv = nil }()
-	}
-	s.coordinators[i] = s.startCoordinator(loopbackAddresses(s.ports[i]), loopbackAddresses(s.ports[2+i]), "--join", loopbackAddresses(s.ports[3-i]))
-	s.members[fmt.Sprint("coordinator ", i)] = s.coordinators[i] // so that a failure prints its log
-}
-
-func (s *appendCluster) addWorker() {
-	s.workersAdded++
-	name := fmt.Sprint("w", s.workersAdded)
-	must.OK(s, os.Mkdir(s.path(name), 0o755))
-	args := append(memberTLSFlags("worker"), "--name", name, "--temp-dir", s.path(name), "--join", loopbackAddresses(s.ports[2:]...))
-	s.members[name] = s.spawnAndAwaitStartup(functionsBinary, append([]string{"worker"}, args...)...)
+	*tlsPairCluster
+	random *rand.Rand
+	jobID  string
 }
 
 func (s *appendCluster) startClient(name string) {
@@ -174,7 +109,7 @@ func (s *appendCluster) produceUnderFaults() {
 		inject func()
 	}{
 		{"the leader is killed", s.killLeader},
-		{"the leader is frozen", s.freezeLeader},
+		{"the leader is frozen", func() { s.freezeLeader(func() { s.awaitProgress(readerName) }) }},
 		{"the driver is killed", s.killDriver},
 		{"the driver is frozen", s.freezeDriver},
 		{"a producer is killed", func() { s.killClient(anyProducer()) }},
@@ -205,20 +140,6 @@ func (s *appendCluster) produceUnderFaults() {
 	}
 }
 
-// await is like eventually, but fails at once if a client has failed, as the reader does when the job fails.
-func (s *appendCluster) await(what string, condition func() bool) {
-	s.Helper()
-	s.eventually(what, func() bool {
-		for name, p := range s.clients {
-			if p.HasExited() && p.Wait() != 0 {
-				s.Fatalf("client %s has failed before %s:\n%s", name, what, s.logs())
-			}
-		}
-		time.Sleep(50 * time.Millisecond) // each call to the leader costs a log entry
-		return condition()
-	})
-}
-
 // progress returns a producer's position, or the number of commits that the reader has saved.
 func (s *appendCluster) progress(client string) int64 {
 	if client == readerName {
@@ -238,47 +159,6 @@ func (s *appendCluster) awaitProgress(client string) {
 	}
 }
 
-// awaitLeader waits until one of the given coordinators leads, and returns its index.
-func (s *appendCluster) awaitLeader(candidates ...int) (leader int) {
-	s.Helper()
-	clients := map[int]*api.Client{}
-	for _, i := range candidates {
-		clients[i] = s.dial(s.ports[i])
-	}
-	s.await(fmt.Sprint("a leader is among the coordinators ", candidates), func() bool {
-		for i, client := range clients {
-			if status, _ := client.DescribeCoordinator(s.ctx); status.GetIsLeader() {
-				leader = i
-				return true
-			}
-		}
-		return false
-	})
-	return leader
-}
-
-func (s *appendCluster) killLeader() {
-	old := s.awaitLeader(0, 1)
-	s.coordinators[old].kill()
-	s.awaitLeader(1 - old)
-	s.startCoordinatorAt(old)
-}
-
-func (s *appendCluster) freezeLeader() {
-	old := s.awaitLeader(0, 1)
-	s.coordinators[old].Signal(syscall.SIGSTOP)
-	s.awaitLeader(1 - old)
-	s.awaitProgress(readerName)
-
-	s.coordinators[old].mayLogErrors = true // it takes the lost time for an outage of the store
-	s.coordinators[old].Signal(syscall.SIGCONT)
-	woken := s.dial(s.ports[old])
-	s.await("the old leader stands by", func() bool {
-		status, err := woken.DescribeCoordinator(s.ctx)
-		return err == nil && !status.GetIsLeader()
-	})
-}
-
 // awaitDriver waits until a worker other than the given one holds the driver's lease, and returns its name.
 func (s *appendCluster) awaitDriver(except string) (worker string) {
 	s.Helper()
@@ -294,9 +174,7 @@ func (s *appendCluster) awaitDriver(except string) (worker string) {
 
 func (s *appendCluster) killDriver() {
 	old := s.awaitDriver("")
-	s.signalWorker(old, syscall.SIGSTOP) // or the supervisor could replace its child
-	s.signalWorker(old, syscall.SIGKILL)
-	s.addWorker()
+	s.replaceWorker(old)
 	s.awaitDriver(old)
 }
 

@@ -26,8 +26,8 @@
 // bundle, which has a process to itself, so any further loss that the worker reports counts against the item.
 //
 // A Go function's crash ends the whole worker, and the router sees only that its streams end, as it does if the worker is
-// killed. An isolated bundle proves nothing then, because it may have been waiting for its turn while another bundle
-// crashed. An isolated item that is lost in this way becomes exclusive: the router lets a worker finish the bundles of
+// killed. An isolated bundle proves nothing then, because Go functions share their process with all other bundles of the
+// worker. An isolated item that is lost in this way becomes exclusive: the router lets a worker finish the bundles of
 // all its functions, and sends it nothing else until the item is answered. Only then does the end of a stream count.
 // Exclusion is the second step because it leaves most of a worker idle, which a single kill doesn't justify.
 //

@@ -3,7 +3,6 @@ package function
 import (
 	"context"
 	"sync"
-	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/callspec"
@@ -13,10 +12,6 @@ import (
 
 // This file offers Go functions to calls. Unlike a job, a call attributes each value to its item, and retries nothing.
 
-// maxIsolationHold is how long a running bundle can keep others waiting for the sake of isolation. A goroutine can't be
-// killed, so without this limit, one function that hangs could stop all calls to the worker.
-const maxIsolationHold = time.Minute
-
 // bundleRunner reports one outcome for each item of a bundle.
 type bundleRunner func(ctx context.Context, bundle processor.CallBundle)
 
@@ -24,9 +19,8 @@ type bundleRunner func(ctx context.Context, bundle processor.CallBundle)
 // folders in tempDir.
 func (r *Registry) Callables(concurrency int, tempDir string) map[string]processor.Callable {
 	callables := map[string]processor.Callable{}
-	isolation := new(sync.RWMutex)
 	for name, f := range r.functionsByName {
-		c := &callable{traits: processor.CallTraits{Concurrency: concurrency, TakesBatches: f.info.TakesWholeBatch}, isolation: isolation}
+		c := &callable{traits: processor.CallTraits{Concurrency: concurrency, TakesBatches: f.info.TakesWholeBatch}}
 		if f.newBundleRunner != nil {
 			c.traits.MaxItems = callspec.MaxItems
 			c.run = f.newBundleRunner(tempDir)
@@ -40,29 +34,13 @@ func (r *Registry) Callables(concurrency int, tempDir string) map[string]process
 type callable struct {
 	traits processor.CallTraits
 	run    bundleRunner
-	// isolation is shared by all Go functions of a worker, because any of them can crash its process.
-	isolation *sync.RWMutex
 }
 
 // CallTraits describes the bundles that the function accepts.
 func (c *callable) CallTraits() processor.CallTraits { return c.traits }
 
-// RunBundle runs a bundle. An isolated bundle first waits for all others.
-func (c *callable) RunBundle(ctx context.Context, bundle processor.CallBundle) {
-	lock := c.isolation.RLocker()
-	if bundle.GetIsIsolated() {
-		lock = c.isolation
-	}
-	lock.Lock()
-	holdTimer := time.AfterFunc(maxIsolationHold, lock.Unlock)
-	defer func() {
-		if holdTimer.Stop() {
-			lock.Unlock()
-		}
-	}()
-
-	c.run(ctx, bundle)
-}
+// RunBundle calls the function for a bundle's items, and reports an outcome for each.
+func (c *callable) RunBundle(ctx context.Context, bundle processor.CallBundle) { c.run(ctx, bundle) }
 
 // mapCallable calls a Map function for each item.
 type mapCallable[R, O any] struct {

@@ -4,13 +4,11 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"math"
 	"os"
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -175,57 +173,5 @@ func TestCallables_KeyedFunctionTakesNoItems(t *testing.T) {
 	f := Keyed("f", func(context.Context, string, func(string, int)) error { return nil }, func(a, b int) int { return a + b })
 	if got := newCallable(t, f).CallTraits().MaxItems; got != 0 {
 		t.Errorf("a keyed function takes %d items", got)
-	}
-}
-
-func TestCallables_IsolatedBundleKeepsOtherFunctionsOut(t *testing.T) {
-	var callables map[string]processor.Callable
-	var couldStart bool
-	probe := func(context.Context, string, func(string)) error {
-		lock := callables["other"].(*callable).isolation
-		if couldStart = lock.TryRLock(); couldStart {
-			lock.RUnlock()
-		}
-		return nil
-	}
-	callables = must.Get(NewRegistry(Map("probe", probe), Map("other", probe))).Callables(2, "")
-	for _, isIsolated := range []bool{true, false} {
-		callables["probe"].RunBundle(t.Context(), processor.CallBundle{
-			CallBundle:  &workpb.CallBundle{Items: []*workpb.CallItem{{}}, IsIsolated: isIsolated},
-			IsCancelled: func(uint64) bool { return false }, Report: func(...*workpb.ItemOutcome) {},
-		})
-		if couldStart == isIsolated {
-			t.Errorf("isolated: %t; another bundle could start: %t", isIsolated, couldStart)
-		}
-	}
-}
-
-func TestCallables_IsolatedBundleWaitsForLimitedTime(t *testing.T) {
-	for runTime, wantWait := range map[time.Duration]time.Duration{time.Second: time.Second, time.Hour: maxIsolationHold} {
-		t.Run(fmt.Sprint(runTime), func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				slow := Map("slow", func(context.Context, string, func(string)) error { time.Sleep(runTime); return nil })
-				quick := Map("quick", func(context.Context, string, func(string)) error { return nil })
-				callables := must.Get(NewRegistry(slow, quick)).Callables(2, "")
-				go runBundle(t, callables["slow"], callspec.Text, "a")
-				synctest.Wait()
-
-				began := time.Now()
-				runBundle(t, callables["quick"], callspec.Text, "b")
-				if time.Since(began) != 0 {
-					t.Error("an ordinary bundle has waited")
-				}
-				// Poll the lock, because the test's clock stands still while a goroutine waits for a mutex.
-				isolation := callables["quick"].(*callable).isolation
-				for !isolation.TryLock() {
-					time.Sleep(time.Second / 2)
-					synctest.Wait()
-				}
-				if got := time.Since(began); got != wantWait {
-					t.Errorf("an isolated bundle could start after %v, want %v", got, wantWait)
-				}
-				time.Sleep(runTime)
-			})
-		})
 	}
 }

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"reflect"
-	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/strictjson"
@@ -76,8 +75,8 @@ func (d valueDecoder) decode(data []byte, from pb.ValueEncoding, pointer any) er
 }
 
 func decodeJSON(data []byte, pointer any) error {
-	if !utf8.Valid(data) {
-		return errors.New("it is not JSON, but binary data")
+	if err := strictjson.CheckDecodable(data); err != nil {
+		return err
 	}
 
 	decoder := json.NewDecoder(bytes.NewReader(data))

@@ -8,7 +8,10 @@ import (
 	"encoding"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"reflect"
+	"regexp"
+	"sync"
 	"unicode/utf8"
 	"unsafe"
 )
@@ -37,6 +40,27 @@ func CheckMarshalled(text []byte, v any) error {
 	}
 	if bytes.Contains(text, []byte(`\ufffd`)) && (&invalidTextSearch{callsMarshalText: true}).finds(reflect.ValueOf(v), 0) {
 		return ErrInvalidUTF8
+	}
+	return nil
+}
+
+// surrogateEscapes matches an escaped backslash, a pair of surrogates, or a lone surrogate, which alone has six bytes.
+var surrogateEscapes = sync.OnceValue(func() *regexp.Regexp {
+	return regexp.MustCompile(`(?i)\\\\|\\ud[89ab]..\\ud[c-f]..|\\ud[89a-f]..`)
+})
+
+// CheckDecodable fails if encoding/json would replace a part of a string with U+FFFD when it decodes text.
+func CheckDecodable(text []byte) error {
+	if !utf8.Valid(text) {
+		return errors.New("it is not JSON, but binary data")
+	}
+	if !bytes.Contains(text, []byte(`\ud`)) && !bytes.Contains(text, []byte(`\uD`)) {
+		return nil
+	}
+	for _, escape := range surrogateEscapes().FindAll(text, -1) {
+		if len(escape) == len(`\ud800`) {
+			return fmt.Errorf("a string has the lone surrogate %s, which UTF-8 can't hold", escape)
+		}
 	}
 	return nil
 }

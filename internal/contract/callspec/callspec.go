@@ -11,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/strictjson"
 )
 
 const (
@@ -40,6 +41,9 @@ func Convert(data []byte, from, to pb.ValueEncoding) ([]byte, error) {
 		}
 		return json.Marshal(string(data))
 	case isJSONString && to != JSON:
+		if err := strictjson.CheckDecodable(data); err != nil {
+			return nil, err
+		}
 		var text string
 		if err := json.Unmarshal(data, &text); err != nil {
 			return nil, err

@@ -10,6 +10,7 @@ import (
 	"unsafe"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/strictjson"
 	"github.com/millrace/millrace/internal/contract/callspec"
 	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -51,6 +52,10 @@ func (c *itemCodec[R, O]) decodeItem(data []byte, encoding pb.ValueEncoding) (re
 	}
 	if c.itemEncoding != callspec.JSON {
 		return *(*R)(unsafe.Pointer(&data)), nil // a string header has the same layout as the start of a slice header
+	}
+
+	if err := strictjson.CheckDecodable(data); err != nil {
+		return record, c.newFailure("can't read the item", err)
 	}
 
 	defer c.recoverPanic(&err) // of an UnmarshalJSON method

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"reflect"
 	"slices"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/callspec"
@@ -101,9 +100,6 @@ func (p *callPart) add(index int, data []byte) {
 	p.bytes += len(data)
 }
 
-// crowdedOutPrefix begins the failure that the leader puts in place of values for which a response has no room.
-const crowdedOutPrefix = "the item's result has "
-
 // send makes one request, and stores its results. It repeats the items whose values were crowded out by the others.
 func (c *functionCall[O]) send(ctx context.Context, part callPart) error {
 	if len(part.items) == 0 {
@@ -124,7 +120,7 @@ func (c *functionCall[O]) send(ctx context.Context, part callPart) error {
 
 	var crowdedOut []int
 	for i, outcome := range response.GetOutcomes() {
-		if len(part.items) > 1 && strings.HasPrefix(outcome.GetFailure().GetMessage(), crowdedOutPrefix) {
+		if len(part.items) > 1 && outcome.GetIsCrowdedOut() {
 			crowdedOut = append(crowdedOut, i)
 			continue
 		}

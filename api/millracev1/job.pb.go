@@ -1994,7 +1994,8 @@ type Stage_Command struct {
 }
 
 type Stage_Function struct {
-	// The name of a Go function in the worker's binary.
+	// The name of a function that workers offer: a Go function in their binary, or a Python function from
+	// their --function flag.
 	Function string `protobuf:"bytes,4,opt,name=function,proto3,oneof"`
 }
 

@@ -4692,7 +4692,10 @@ type CallOutcome struct {
 	// Set if the item failed. Its `detail` has the traceback or the stack.
 	Failure *Failure `protobuf:"bytes,2,opt,name=failure,proto3" json:"failure,omitempty"`
 	// What the values are: bytes or text if the function's result has that type, and otherwise JSON.
-	Encoding      ValueEncoding `protobuf:"varint,3,opt,name=encoding,proto3,enum=millrace.v1.ValueEncoding" json:"encoding,omitempty"`
+	Encoding ValueEncoding `protobuf:"varint,3,opt,name=encoding,proto3,enum=millrace.v1.ValueEncoding" json:"encoding,omitempty"`
+	// The item has failed only because the response had no room for its values. It can succeed in a call with
+	// fewer items.
+	IsCrowdedOut  bool `protobuf:"varint,4,opt,name=is_crowded_out,json=isCrowdedOut,proto3" json:"is_crowded_out,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4746,6 +4749,13 @@ func (x *CallOutcome) GetEncoding() ValueEncoding {
 		return x.Encoding
 	}
 	return ValueEncoding_VALUE_ENCODING_UNSPECIFIED
+}
+
+func (x *CallOutcome) GetIsCrowdedOut() bool {
+	if x != nil {
+		return x.IsCrowdedOut
+	}
+	return false
 }
 
 var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
@@ -5115,11 +5125,12 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"D\n" +
 	"\fCallResponse\x124\n" +
-	"\boutcomes\x18\x01 \x03(\v2\x18.millrace.v1.CallOutcomeR\boutcomes\"\x8d\x01\n" +
+	"\boutcomes\x18\x01 \x03(\v2\x18.millrace.v1.CallOutcomeR\boutcomes\"\xb3\x01\n" +
 	"\vCallOutcome\x12\x16\n" +
 	"\x06values\x18\x01 \x03(\fR\x06values\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x126\n" +
-	"\bencoding\x18\x03 \x01(\x0e2\x1a.millrace.v1.ValueEncodingR\bencoding*\xc8\x01\n" +
+	"\bencoding\x18\x03 \x01(\x0e2\x1a.millrace.v1.ValueEncodingR\bencoding\x12$\n" +
+	"\x0eis_crowded_out\x18\x04 \x01(\bR\fisCrowdedOut*\xc8\x01\n" +
 	"\bJobState\x12\x19\n" +
 	"\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12JOB_STATE_PLANNING\x10\x01\x12\x15\n" +

@@ -29,11 +29,13 @@ func (c *Call) addOutcome(it *item, outcome *pb.CallOutcome) {
 	if outcome.GetFailure() != nil {
 		outcome = &pb.CallOutcome{Failure: protocol.TruncateFailure(outcome.GetFailure())}
 	}
+	outcome.IsCrowdedOut = false // a worker must not make clients repeat an item
 	c.setOutcome(it, outcome)
 
 	for c.outcomeBytes > callspec.MaxBytes+outcomeFramingBytes*int64(len(c.items)) {
 		victim := c.findOutcomeToShrink()
-		c.setOutcome(victim, &pb.CallOutcome{Failure: shortFailure(c.Outcomes[victim.index])})
+		large := c.Outcomes[victim.index]
+		c.setOutcome(victim, &pb.CallOutcome{Failure: shortFailure(large), IsCrowdedOut: large.GetFailure() == nil && len(c.items) > 1})
 	}
 }
 

@@ -240,7 +240,8 @@ type CallBundle struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// At least one item.
 	Items []*CallItem `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
-	// The bundle's only item was lost before, so nothing else may run in its process at the same time.
+	// The bundle's only item was lost before, so nothing else may run in its Python process at the same time.
+	// A Go function ignores this, because its crash ends the worker, which the leader handles.
 	IsIsolated    bool `protobuf:"varint,2,opt,name=is_isolated,json=isIsolated,proto3" json:"is_isolated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

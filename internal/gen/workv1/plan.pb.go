@@ -6241,7 +6241,7 @@ func (x *JsonRows) GetOmitted() []string {
 // PythonStep calls a Python function.
 type PythonStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The function, as FILE.py:FUNCTION.
+	// The function, as FILE.py:FUNCTION, or only its name if workers have deployed it.
 	Function string `protobuf:"bytes,1,opt,name=function,proto3" json:"function,omitempty"`
 	// How to run the function, including the module's source code.
 	Options *millracev1.PythonOptions `protobuf:"bytes,2,opt,name=options,proto3" json:"options,omitempty"`

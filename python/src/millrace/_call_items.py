@@ -14,9 +14,6 @@ from .v1 import job_service_pb2 as pb
 MAX_ITEMS = 1000
 MAX_BYTES = 3 << 20
 
-# How the leader's message begins if a value doesn't fit into a response beside the others.
-_CROWDED_OUT = "the item's result has "
-
 _BYTES, _TEXT, _JSON = pb.VALUE_ENCODING_BYTES, pb.VALUE_ENCODING_TEXT, pb.VALUE_ENCODING_JSON
 _BYTES_TYPES = (bytes, bytearray, memoryview)
 _SCALAR_TYPES = frozenset((str, int, float, bool, type(None)))
@@ -81,7 +78,7 @@ class CallItems:
         for position, index in enumerate(indexes):
             outcome = outcomes[position]
             if outcome.HasField("failure"):
-                if len(indexes) > 1 and outcome.failure.message.startswith(_CROWDED_OUT):
+                if len(indexes) > 1 and outcome.is_crowded_out:
                     crowded_out.append(index)
                 else:
                     self._fail(index, outcome.failure.message, outcome.failure.detail)

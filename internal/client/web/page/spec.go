@@ -52,7 +52,7 @@ func (ls limitScale) buildSpecListings(spec *pb.JobSpec) (all []codeListing) {
 	for _, s := range stages {
 		add("Program", s.GetName(), s.GetCommand())
 		add("Python", s.GetName(), s.GetPython())
-		add("Go function", s.GetName(), s.GetFunction())
+		add("Function", s.GetName(), s.GetFunction())
 		if query := strings.TrimSpace(s.GetSql()); query != "" {
 			// The queries share a limit of 20,000 bytes.
 			all = append(all, codeListing{"Query", s.GetName(), highlightSQL(ls.truncate(20_000/len(stages), query))})

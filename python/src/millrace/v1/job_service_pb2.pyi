@@ -795,11 +795,13 @@ class CallResponse(_message.Message):
     def __init__(self, outcomes: _Optional[_Iterable[_Union[CallOutcome, _Mapping]]] = ...) -> None: ...
 
 class CallOutcome(_message.Message):
-    __slots__ = ("values", "failure", "encoding")
+    __slots__ = ("values", "failure", "encoding", "is_crowded_out")
     VALUES_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     ENCODING_FIELD_NUMBER: _ClassVar[int]
+    IS_CROWDED_OUT_FIELD_NUMBER: _ClassVar[int]
     values: _containers.RepeatedScalarFieldContainer[bytes]
     failure: _status_pb2.Failure
     encoding: ValueEncoding
-    def __init__(self, values: _Optional[_Iterable[bytes]] = ..., failure: _Optional[_Union[_status_pb2.Failure, _Mapping]] = ..., encoding: _Optional[_Union[ValueEncoding, str]] = ...) -> None: ...
+    is_crowded_out: bool
+    def __init__(self, values: _Optional[_Iterable[bytes]] = ..., failure: _Optional[_Union[_status_pb2.Failure, _Mapping]] = ..., encoding: _Optional[_Union[ValueEncoding, str]] = ..., is_crowded_out: bool = ...) -> None: ...

@@ -2,9 +2,6 @@ package main
 
 import (
 	"fmt"
-	"os"
-	"strconv"
-	"strings"
 	"time"
 )
 
@@ -44,18 +41,4 @@ func (b *bench) measureStandbyCPU() error {
 	after, err := processCPUTicks(c.standby.Process.Pid)
 	fmt.Printf("%.2f %% of a core\n", 100*float64(after-before)/cpuTicksPerSecond/standbyMeasureTime.Seconds())
 	return err
-}
-
-// processCPUTicks returns a process's user and system CPU time, from /proc.
-func processCPUTicks(pid int) (sum int, err error) {
-	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-	_, rest, _ := strings.Cut(string(data), ") ") // skip the process's name, which may contain spaces
-
-	// The fields utime and stime are the 12th and 13th after the name; see proc(5).
-	if fields := strings.Fields(rest); err == nil && len(fields) > 12 {
-		user, _ := strconv.Atoi(fields[11])
-		system, _ := strconv.Atoi(fields[12])
-		return user + system, nil
-	}
-	return 0, fmt.Errorf("read the CPU time of process %d: %w", pid, err)
 }

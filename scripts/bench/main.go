@@ -8,6 +8,7 @@
 //	go run ./scripts/bench -runs 1 spread              TPC-H, and large joins, groups, windows and sorts
 //	go run ./scripts/bench -size 0.1 csv16 jsonl       two comparisons, with a tenth of the data
 //	go run ./scripts/bench -millrace ./millrace csv1   a binary that is already built
+//	go run ./scripts/bench cpu                         the CPU time of all processes, divided by an alternative's
 //	go run ./scripts/bench scaling                     real work on 1 to 16 workers with CPU quotas, as root
 //	go run ./scripts/bench -list                       all names
 //
@@ -109,6 +110,10 @@ func printBenchmarkList() {
 	for _, c := range slices.Concat(textComparisons, otherComparisons) {
 		fmt.Printf("%-10s %s\n", c.name, c.description)
 	}
+	fmt.Printf("%-10s the next %d\n", "cpu", len(cpuRows))
+	for _, row := range cpuRows {
+		fmt.Printf("%-10s %s\n", row.name, row.description)
+	}
 	fmt.Printf("%-10s the next %d\n", "spread", len(shuffleBenchmarks))
 	for _, m := range slices.Concat(shuffleBenchmarks, standaloneBenchmarks) {
 		fmt.Printf("%-10s %s\n", m.name, m.description)
@@ -130,6 +135,7 @@ func (b *bench) runBenchmarks(names []string) error {
 	standalone := slices.Concat(
 		slices.DeleteFunc(slices.Clone(shuffleBenchmarks), func(m standaloneBenchmark) bool { return !isSelected(m.name, "spread") }),
 		slices.DeleteFunc(slices.Clone(standaloneBenchmarks), func(m standaloneBenchmark) bool { return !isSelected(m.name) }))
+	rows := slices.DeleteFunc(slices.Clone(cpuRows), func(row cpuRow) bool { return !isSelected(row.name, "cpu") })
 	if len(unknown) > 0 {
 		return fmt.Errorf("there is no benchmark %q: -list shows the names, and flags come before names", unknown[0])
 	}
@@ -157,6 +163,15 @@ func (b *bench) runBenchmarks(names []string) error {
 		}
 	}
 
+	if len(rows) > 0 {
+		fmt.Printf("\n== cpu: medians of %d runs, inputs at %g of their size\n%s\n", b.runCount, b.sizeFactor, cpuHeader)
+	}
+	for _, row := range rows {
+		if err := b.runCPURow(row); err != nil {
+			failed = errors.Join(failed, fmt.Errorf("%s: %w", row.name, err))
+		}
+	}
+
 	for _, m := range standalone {
 		fmt.Printf("\n== %s: %s\n", m.name, m.description)
 		if err := m.run(b); err != nil {
@@ -169,6 +184,9 @@ func (b *bench) runBenchmarks(names []string) error {
 // buildBinaries compiles the programs that the named benchmarks measure.
 func (b *bench) buildBinaries(benchmarks []string) error {
 	onlyBinaryByBenchmark := map[string]string{"scale": "millrace", "scaling": "millrace", "peers": "functions", "serving": "functions"}
+	for _, row := range pythonCPURows {
+		onlyBinaryByBenchmark[row.name] = "millrace"
+	}
 	for name, pkg := range packagesByBinary {
 		needed := len(benchmarks) == 0 || slices.ContainsFunc(benchmarks, func(benchmark string) bool {
 			return cmp.Or(onlyBinaryByBenchmark[benchmark], name) == name

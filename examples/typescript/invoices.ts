@@ -1,14 +1,16 @@
-// Sends orders from memory to a cluster, and prints an invoice for each, even if the leader dies meanwhile.
+// Sends orders from memory to a cluster, and prints an invoice for each, even if the leader dies meanwhile. With the
+// argument "call", it passes JSON values to a deployed function instead, and prints the outcome for each.
 //
 //   npm ci && npm run build
 //   node dist/invoices.js head1:7400,head2:7400 3
+//   node dist/invoices.js head1:7400,head2:7400 call embed '"a text"' '"another"'
 
 import { createHash, randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Client, Code, ConnectError, createClient } from "@connectrpc/connect";
 import { createGrpcTransport } from "@connectrpc/connect-node";
 import { Format } from "./gen/millrace/v1/job_pb.js";
-import { JobService } from "./gen/millrace/v1/job_service_pb.js";
+import { JobService, ValueEncoding } from "./gen/millrace/v1/job_service_pb.js";
 
 type Order = { id: number; cents: number; placed: Date };
 type Invoice = { id: number; gross: number; due: Date };
@@ -19,6 +21,17 @@ const chunkBytes = 256 << 10;
 
 const servers = process.argv[2].split(","); // the first one is the presumed leader
 const signal = AbortSignal.timeout(10 * 60_000);
+
+/** Calls a deployed function with up to 1,000 JSON values, and prints each item's values or its own failure. */
+async function callFunction(name: string, items: string[]): Promise<void> {
+  const request = { function: name, items: items.map((item) => Buffer.from(item)), encoding: ValueEncoding.JSON };
+  for (const outcome of (await onLeader((jobs) => jobs.call(request, { signal }))).outcomes) {
+    if (outcome.failure) {
+      console.log(`failed: ${outcome.failure.message}`);
+    }
+    outcome.values.forEach((value) => console.log(Buffer.from(value).toString()));
+  }
+}
 
 /** Starts a job over the records, and returns its ID. */
 async function submit(records: string[]): Promise<string> {
@@ -90,13 +103,18 @@ function isRetryable(error: ConnectError): boolean {
   return error.code === Code.Unavailable || isBusy || !isFromCoordinator;
 }
 
-const orders: Order[] = [];
-for (let id = 1; id <= Number(process.argv[3]); id++) {
-  orders.push({ id, cents: 100 * id, placed: new Date(Date.parse("2026-03-01T08:00:00Z") + 1000 * id) });
+async function printInvoices(count: number): Promise<void> {
+  const orders: Order[] = [];
+  for (let id = 1; id <= count; id++) {
+    orders.push({ id, cents: 100 * id, placed: new Date(Date.parse("2026-03-01T08:00:00Z") + 1000 * id) });
+  }
+
+  const result = await readResult(await submit(orders.map((order) => JSON.stringify(order))));
+  for (const line of result.split("\n").filter(Boolean)) {
+    const invoice: Invoice = JSON.parse(line, (name, value) => (name === "due" ? new Date(value) : value));
+    console.log(`${invoice.id} ${invoice.gross} ${invoice.due.getTime()}`);
+  }
 }
 
-const result = await readResult(await submit(orders.map((order) => JSON.stringify(order))));
-for (const line of result.split("\n").filter(Boolean)) {
-  const invoice: Invoice = JSON.parse(line, (name, value) => (name === "due" ? new Date(value) : value));
-  console.log(`${invoice.id} ${invoice.gross} ${invoice.due.getTime()}`);
-}
+const [mode, name, ...items] = process.argv.slice(3);
+await (mode === "call" ? callFunction(name, items) : printInvoices(Number(mode)));

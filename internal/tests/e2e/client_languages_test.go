@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -24,8 +25,8 @@ import (
 
 // These tests run the examples in Java and TypeScript, which `make clients` builds first.
 
-// spawnClientFunc starts an example that sends a number of orders to the servers.
-type spawnClientFunc func(c *cluster, servers string, orders int) *process
+// spawnClientFunc starts an example with the servers and its other arguments.
+type spawnClientFunc func(c *cluster, servers string, args ...string) *process
 
 func forEachExampleClient(t *testing.T, test func(*testing.T, spawnClientFunc)) {
 	if os.Getenv("EXAMPLE_CLIENTS") == "" {
@@ -38,8 +39,8 @@ func forEachExampleClient(t *testing.T, test func(*testing.T, spawnClientFunc)) 
 		"TypeScript": {"node", examples + "/typescript/dist/invoices.js"},
 	} {
 		t.Run(language, func(t *testing.T) {
-			test(t, func(c *cluster, servers string, orders int) *process {
-				return c.spawn(command[0], append(command[1:], servers, fmt.Sprint(orders))...)
+			test(t, func(c *cluster, servers string, args ...string) *process {
+				return c.spawn(command[0], slices.Concat(command[1:], []string{servers}, args)...)
 			})
 		})
 	}
@@ -115,7 +116,7 @@ func TestClient_ExamplesSurviveKilledLeaders(t *testing.T) {
 		c := newFailoverCluster(t, 1)
 		proxy := &breakpointProxy{t: t, reached: make(chan struct{}, 1), killed: make(chan struct{}), remaining: breakpoints}
 		servers := startTCPProxy(t, proxy.forward, c.standby.startupFields["listen"]) + "," + startTCPProxy(t, proxy.forward, c.serverAddress())
-		client := spawnClient(c.cluster, servers, orders)
+		client := spawnClient(c.cluster, servers, fmt.Sprint(orders))
 
 		for _, point := range breakpoints {
 			select {
@@ -183,6 +184,21 @@ func TestClient_ExamplesRetryOnlyFailovers(t *testing.T) {
 	const orders = 3 // few enough to be sent inline
 	forEachExampleClient(t, func(t *testing.T, spawnClient spawnClientFunc) {
 		c := newParallelEnv(t, nil).newCluster(0)
-		c.checkRetriesOnlyFailovers(func(servers string) *process { return spawnClient(c, servers, orders) }, expectedInvoices(orders))
+		c.checkRetriesOnlyFailovers(func(servers string) *process { return spawnClient(c, servers, fmt.Sprint(orders)) }, expectedInvoices(orders))
+	})
+}
+
+func TestClient_ExamplesCallFunction(t *testing.T) {
+	forEachExampleClient(t, func(t *testing.T, spawnClient spawnClientFunc) {
+		c := newParallelEnv(t, nil).newCluster(0)
+		c.startRestrictedWorker(functionsBinary, "w1")
+		c.eventually("the worker offers its functions", func() bool { return strings.Contains(c.run("workers").stdout, "panics") })
+
+		client := spawnClient(c, startCancellingServer(t)+","+c.serverAddress(), "call", "panics", `"one"`, `"boom"`, `"123"`)
+		want := regexp.MustCompile(`^one\nfailed: .*struck boom.*\n123\n$`)
+		if got := must.Get(io.ReadAll(client.out)); !want.Match(got) {
+			t.Errorf("got %q, want %v:\n%s", got, want, client.log)
+		}
+		c.awaitExit(client, 0)
 	})
 }

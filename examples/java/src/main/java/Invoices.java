@@ -14,6 +14,8 @@ import io.grpc.ManagedChannelBuilder;
 import io.grpc.Status;
 import io.grpc.StatusException;
 import io.grpc.protobuf.StatusProto;
+import io.millrace.v1.CallOutcome;
+import io.millrace.v1.CallRequest;
 import io.millrace.v1.Format;
 import io.millrace.v1.JobServiceGrpc;
 import io.millrace.v1.JobServiceGrpc.JobServiceBlockingV2Stub;
@@ -26,6 +28,7 @@ import io.millrace.v1.StartJobRequest;
 import io.millrace.v1.SubmitJobRequest;
 import io.millrace.v1.Upload;
 import io.millrace.v1.UploadFileRequest;
+import io.millrace.v1.ValueEncoding;
 import java.io.ByteArrayOutputStream;
 import java.nio.charset.StandardCharsets;
 import java.security.MessageDigest;
@@ -38,11 +41,13 @@ import java.util.UUID;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Sends orders from memory to a cluster, and prints an invoice for each, even if the leader dies meanwhile.
+ * Sends orders from memory to a cluster, and prints an invoice for each, even if the leader dies meanwhile. With the
+ * argument "call", it passes JSON values to a deployed function instead, and prints the outcome for each.
  *
  * <pre>
  * mvn -q compile
  * java -cp 'target/classes:target/dependency/*' Invoices head1:7400,head2:7400 3
+ * java -cp 'target/classes:target/dependency/*' Invoices head1:7400,head2:7400 call embed '"a text"' '"another"'
  * </pre>
  */
 public class Invoices {
@@ -69,15 +74,32 @@ public class Invoices {
   }
 
   public static void main(String[] args) throws Exception {
+    var client = new Invoices(List.of(args[0].split(",")));
+    if (args[1].equals("call")) {
+      client.callFunction(args[2], List.of(args).subList(3, args.length));
+      return;
+    }
+
     var records = new ArrayList<String>();
     for (int id = 1; id <= Integer.parseInt(args[1]); id++) {
       records.add(JSON.toJson(new Order(id, 100L * id, Instant.parse("2026-03-01T08:00:00Z").plusSeconds(id))));
     }
 
-    var client = new Invoices(List.of(args[0].split(",")));
     for (String line : client.readResult(client.submit(records)).lines().toList()) {
       Invoice invoice = JSON.fromJson(line, Invoice.class);
       System.out.println(invoice.id() + " " + invoice.gross() + " " + invoice.due().toEpochMilli());
+    }
+  }
+
+  /** Calls a deployed function with up to 1,000 JSON values, and prints each item's values or its own failure. */
+  void callFunction(String name, List<String> items) throws Exception {
+    var request = CallRequest.newBuilder().setFunction(name).setEncoding(ValueEncoding.VALUE_ENCODING_JSON);
+    items.forEach(item -> request.addItems(ByteString.copyFromUtf8(item)));
+    for (CallOutcome outcome : onLeader(jobs -> jobs.call(request.build())).getOutcomesList()) {
+      if (outcome.hasFailure()) {
+        System.out.println("failed: " + outcome.getFailure().getMessage());
+      }
+      outcome.getValuesList().forEach(value -> System.out.println(value.toStringUtf8()));
     }
   }
 

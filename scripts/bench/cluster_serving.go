@@ -78,7 +78,8 @@ func (b *bench) measureServing() error {
 			}
 		}
 		var err error
-		if r.ray, err = b.runServingClient("--setting", rounds[0].ray.Setting); err != nil {
+		r.ray, err = b.runServingClient("--setting", rounds[0].ray.Setting)
+		if err != nil {
 			return err
 		}
 	}
@@ -134,7 +135,8 @@ func (b *bench) measurePythonServing(r *servingRound) error {
 	if err := c.startServing(backfillSlotCount); err != nil {
 		return err
 	}
-	if r.idle, err = b.runServingClient("--server", c.serverAddress, "--rate"); err != nil {
+	r.idle, err = b.runServingClient("--server", c.serverAddress, "--rate")
+	if err != nil {
 		return err
 	}
 
@@ -154,7 +156,8 @@ func (b *bench) measurePythonServing(r *servingRound) error {
 	if err := awaitFullSlots(taskLog); err != nil {
 		return err
 	}
-	if r.besideBackfill, err = b.runServingClient("--server", c.serverAddress); err != nil {
+	r.besideBackfill, err = b.runServingClient("--server", c.serverAddress)
+	if err != nil {
 		return err
 	}
 	return awaitFullSlots(taskLog) // the backfill has lasted
@@ -200,7 +203,8 @@ func (b *bench) measureSlowStoreServing(r *servingRound) error {
 	if err := c.startServing(backfillSlotCount); err != nil {
 		return err
 	}
-	if r.slowStore, err = b.runServingClient("--server", c.serverAddress); err != nil {
+	r.slowStore, err = b.runServingClient("--server", c.serverAddress)
+	if err != nil {
 		return err
 	}
 	if writes.Load() == 0 {
@@ -233,7 +237,8 @@ func (b *bench) measureGoServing(r *servingRound) error {
 		latencies, err := runSquares(client, square, servingClientCount, b.scaledCount(count))
 		return float64(len(latencies)) / time.Since(began).Seconds(), err
 	}
-	if r.goJobRate, err = measure(runSquareJob, servingJobCount); err != nil {
+	r.goJobRate, err = measure(runSquareJob, servingJobCount)
+	if err != nil {
 		return err
 	}
 	r.goCallRate, err = measure(runSquareCall, servingCallCount)

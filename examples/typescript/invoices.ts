@@ -8,7 +8,7 @@
 import { createHash, randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Client, Code, ConnectError, createClient } from "@connectrpc/connect";
-import { createGrpcTransport } from "@connectrpc/connect-node";
+import { Http2SessionManager, createGrpcTransport } from "@connectrpc/connect-node";
 import { Format } from "./gen/millrace/v1/job_pb.js";
 import { JobService, ValueEncoding } from "./gen/millrace/v1/job_service_pb.js";
 
@@ -74,19 +74,27 @@ async function readResult(id: string): Promise<string> {
 async function onLeader<T>(call: (jobs: Client<typeof JobService>) => Promise<T>): Promise<T> {
   for (;;) {
     // A new connection lets a load balancer choose again, and the pings detect a frozen leader.
-    const transport = createGrpcTransport({
-      baseUrl: `http://${servers[0]}`,
+    const baseUrl = `http://${servers[0]}`;
+    const sessionManager = new Http2SessionManager(baseUrl, {
       pingIntervalMs: 10_000,
       pingTimeoutMs: 5_000,
-      idleConnectionTimeoutMs: 5_000, // closes the connection after the call
+      idleConnectionTimeoutMs: 5_000,
     });
+    let isAnswered = true;
     try {
-      return await call(createClient(JobService, transport));
+      return await call(createClient(JobService, createGrpcTransport({ baseUrl, sessionManager })));
     } catch (error) {
+      isAnswered = error instanceof ConnectError && error.details.length > 0;
       if (signal.aborted || !(error instanceof ConnectError) || !isRetryable(error)) {
         throw error;
       }
       console.error(`retrying after ${error.message}`);
+    } finally {
+      // An upload that is answered early leaves its stream open, which would keep the program from exiting. A broken
+      // connection closes by itself, and aborting it would leave its error unhandled.
+      if (isAnswered) {
+        sessionManager.abort();
+      }
     }
     servers.push(servers.shift()!);
     await sleep(500);

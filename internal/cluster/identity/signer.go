@@ -218,6 +218,13 @@ func newRenewalTemplate(old *x509.Certificate, workerName string, validity time.
 
 	cert.DNSNames = old.DNSNames
 	cert.IPAddresses = old.IPAddresses
-	setKeyUsage(cert, mtls.PeerFromCertificate(cert).Roles)
+	peer := mtls.PeerFromCertificate(cert)
+	setKeyUsage(cert, peer.Roles)
+
+	// Some clients, such as grpcio, verify the common name of a server that has no alternative names. A worker chooses its
+	// common name, so it could otherwise pass for a coordinator.
+	if slices.Equal(peer.Roles, []Role{Worker}) && len(cert.DNSNames)+len(cert.IPAddresses) == 0 {
+		cert.DNSNames = []string{"worker.invalid"}
+	}
 	return cert, nil
 }

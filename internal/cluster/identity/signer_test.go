@@ -204,3 +204,15 @@ func TestRenewWithCAKey_RenewsExpiredButNotFreshCertificate(t *testing.T) {
 		t.Error("a fresh certificate was renewed")
 	}
 }
+
+// grpcio verifies the common name of a certificate that has no alternative names.
+func TestRenewal_WorkerCannotChooseItsHostName(t *testing.T) {
+	token := &x509.Certificate{Subject: pkix.Name{CommonName: "token-1", OrganizationalUnit: []string{mtls.PromisedRolePrefix + string(Worker)}}}
+	cert, err := newRenewalTemplate(token, "coordinator", time.Hour)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if len(cert.DNSNames) == 0 || cert.VerifyHostname("coordinator") == nil {
+		t.Errorf("the worker's certificate has the alternative names %q", cert.DNSNames)
+	}
+}

@@ -113,7 +113,7 @@ const (
 	Scope_SCOPE_STEP_SQL Scope = 5
 	// A program.
 	Scope_SCOPE_STEP_COMMAND Scope = 6
-	// A Go function.
+	// A function that workers offer by name.
 	Scope_SCOPE_STEP_FUNCTION Scope = 7
 	// A Python function.
 	Scope_SCOPE_STEP_PYTHON Scope = 8

@@ -125,7 +125,7 @@ var scopeMatchers = map[pb.Scope]struct {
 
 	pb.Scope_SCOPE_STEP_SQL:            {"queries", hasProcessorType[*pb.Stage_Sql]},
 	pb.Scope_SCOPE_STEP_COMMAND:        {"programs", hasProcessorType[*pb.Stage_Command]},
-	pb.Scope_SCOPE_STEP_FUNCTION:       {"Go functions", hasProcessorType[*pb.Stage_Function]},
+	pb.Scope_SCOPE_STEP_FUNCTION:       {"deployed functions", hasProcessorType[*pb.Stage_Function]},
 	pb.Scope_SCOPE_STEP_PYTHON:         {"Python functions", hasProcessorType[*pb.Stage_Python]},
 	pb.Scope_SCOPE_STEP_PYTHON_BATCHES: {"a function of batches", fieldContext.hasPythonBatchFunction},
 	pb.Scope_SCOPE_STEP_SORTED:         {"jobs with a reducer, groups or a partitioned output", fieldContext.sortsByKey},

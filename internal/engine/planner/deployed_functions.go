@@ -43,7 +43,7 @@ func withDeployedFunctionsAsPython(spec *pb.JobSpec, deployed map[string]Deploye
 	return spec
 }
 
-// checkFunctionStage refuses a stage whose function doesn't exist, or that sets the resources of a deployed function.
+// checkFunctionStage refuses a stage whose function doesn't exist, or that sets what belongs to the workers.
 func (p *planner) checkFunctionStage(s *pb.Stage) error {
 	if jobspec.IsDeployedFunction(s.GetPython()) && (s.GetCpus() > 0 || s.GetMemoryBytes() > 0) {
 		return processor.Fatal("the function %s runs in processes that belong to the workers, so a job can't set its cores or memory: "+
@@ -52,6 +52,12 @@ func (p *planner) checkFunctionStage(s *pb.Stage) error {
 	if s.GetFunction() == "" {
 		return nil
 	}
-	_, err := p.lookupGoFunction(s.GetFunction())
-	return err
+
+	if _, err := p.lookupGoFunction(s.GetFunction()); err != nil {
+		return err
+	}
+	if s.GetColumns() != "" {
+		return processor.Fatal("the result type of the Go function %s determines its columns: leave out --columns", s.GetFunction())
+	}
+	return nil
 }

@@ -1,3 +1,5 @@
+//go:build unix
+
 package e2e
 
 import (
@@ -127,6 +129,18 @@ func TestDeployedPython_GivesSameValuesToCallJobAndStream(t *testing.T) {
 
 	p.Signal(syscall.SIGTERM)
 	c.awaitExit(p, 0)
+}
+
+// A stream can't infer the columns that a function passes to a query.
+func TestDeployedPython_TakesDeclaredColumns(t *testing.T) {
+	needSQL(t)
+	c := newDeployedCluster(t)
+	c.startDeployedWorker(functionsBinary, "--function", "size=svc.model:size")
+
+	stream := c.command("submit", "-q", "--follow", "--function", "size", "--columns", "value DOUBLE", "--sql", "SELECT value * 2 AS n FROM input", "-")
+	stream.Stdin = strings.NewReader("a\nbb\n")
+	c.wantSuccess(c.runCommand(stream), "n\n2.0\n4.0\n")
+	c.wantFailure(c.submitAndWait("-q", "--function", "same", "--columns", "n BIGINT", "data/in.txt"), "leave out --columns")
 }
 
 func TestDeployedPython_ReceivesFilesAndRowsByItsHint(t *testing.T) {

@@ -299,6 +299,10 @@ func batchedPythonStages(spec *pb.JobSpec) []*pb.Stage {
 // a program or a Python function. For a job file, or for a mapper and a reducer, it returns only the last such stage.
 func (f *Flags) stagesForColumnsFlag(spec *pb.JobSpec) []*pb.Stage {
 	stages := commandAndPythonStages(spec)
+	if !slices.ContainsFunc(stages, func(s *pb.Stage) bool { return isCommand(s) || isPython(s) }) {
+		// A named function may be written in Go, which takes no columns, so it comes into question only now.
+		stages = matchingStagesOrFirst(spec, func(s *pb.Stage) bool { return s.GetFunction() != "" })
+	}
 	if f.hasMultipleSteps() {
 		return stages
 	}

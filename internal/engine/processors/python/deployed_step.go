@@ -25,7 +25,7 @@ func (f *DeployedFunction) NewStep(planned *workpb.PythonStep) processor.Step {
 	step := newFunctionStep(&workpb.PythonStep{
 		Function: f.Module + ":" + f.Attribute,
 		Options:  &pb.PythonOptions{Interpreter: f.host.Interpreter, Batches: f.CallSize > 0, Size: uint32(f.CallSize)},
-		Async:    f.signature.isAsync, Json: planned.GetJson(), AfterProgram: planned.GetAfterProgram(),
+		Async:    f.signature.isAsync, Json: planned.GetJson(), AfterProgram: planned.GetAfterProgram(), Columns: planned.GetColumns(),
 	}, "", nil)
 	step.deployed = f
 	step.displayName = "the function " + f.Name

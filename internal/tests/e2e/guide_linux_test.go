@@ -121,6 +121,11 @@ func TestGuide_SingleMachinePagesRunAsWritten(t *testing.T) {
 			needToolsOf(t, steps)
 			w.copyTracked("examples", "deploy")
 			w.extraEnv = []string{"PATH=" + filepath.Dir(millraceBinary) + ":" + os.Getenv("PATH")}
+			if name == "calls.md" {
+				needPython(t, "fastapi, uvicorn, grpc, grpc_status, numpy")
+				w.write("examples/docsvc/model.py", standInModel)
+				w.extraEnv = append(w.extraEnv, "PYTHONPATH="+root+"/python/src") // in place of pip install
+			}
 			// Run the go command in the repository, because the test's folder is not a Go module.
 			for i, s := range steps {
 				// GOFLAGS may ask for verbose tests.
@@ -197,6 +202,10 @@ func (w *testEnv) startBackgroundStep(s guideStep) *process {
 	c.members = map[string]*process{s.command: p}
 	c.Cleanup(func() {
 		_ = p.cmd.Process.Signal(syscall.SIGTERM) // fails if the guide has stopped it
+		if strings.Contains(s.command, "uvicorn") { // it raises the signal again after its shutdown
+			c.awaitExit(p, -1, "Application shutdown complete")
+			return
+		}
 		c.awaitExit(p, 0)
 	})
 	s.output += "…"

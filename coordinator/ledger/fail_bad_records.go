@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/dustin/go-humanize/english"
 
@@ -146,11 +147,7 @@ func (l *Ledger) retryOutageSuspectBatches(stage *stage) {
 // resolveOutageSuspectBatches treats the outage suspects as bad data once no other batch can run, including any that a
 // previous leader may have leased. If no batch of the stage has ever succeeded, it fails the job instead.
 func (l *Ledger) resolveOutageSuspectBatches(current *stage) {
-	mayRuleOutOutage := func(other *stage) bool {
-		mayHaveUnreportedLeases := other.heldBackAfterFailoverUpTo > 0
-		return (other == current || current.inPipeline()) && (mayHaveUnreportedLeases || l.hasRunningOrRunnableBatch(other))
-	}
-	if !current.mayHaveOutageSuspectBatches || slices.ContainsFunc(current.job.openStages, mayRuleOutOutage) {
+	if !current.mayHaveOutageSuspectBatches || l.mayStillRuleOutOutage(current) {
 		return
 	}
 
@@ -170,6 +167,35 @@ func (l *Ledger) resolveOutageSuspectBatches(current *stage) {
 			return
 		}
 	}
+}
+
+// mayStillRuleOutOutage reports whether a success may still come that would decide about a stage's outage suspects.
+func (l *Ledger) mayStillRuleOutOutage(current *stage) bool {
+	return slices.ContainsFunc(current.job.openStages, func(other *stage) bool {
+		mayHaveUnreportedLeases := other.heldBackAfterFailoverUpTo > 0
+		return (other == current || current.inPipeline()) && (mayHaveUnreportedLeases || l.hasRunningOrRunnableBatch(other))
+	})
+}
+
+// scheduleResolutionOfStrandedSuspects handles outage suspects that wait for batches which can no longer run. For
+// example, the last running batch may have failed while too much of the result is unread. It then waits for the reader,
+// who in turn waits for the suspect. The resolution is left to a later step, because it may end the job.
+func (l *Ledger) scheduleResolutionOfStrandedSuspects(stage *stage) {
+	if !stage.mayHaveOutageSuspectBatches || stage.isSchedulable || l.mayStillRuleOutOutage(stage) {
+		return
+	}
+	isSuspect := func(span batching.Span[*batch]) bool { return span.Value.phase == batchOutageSuspect }
+	if !slices.ContainsFunc(stage.batches.List, isSuspect) {
+		return
+	}
+
+	index := stage.index
+	l.setJobTimer(stage.job, l.now.Add(time.Nanosecond), func(job *job) {
+		if stage := job.openStageAt(index); stage != nil {
+			l.resolveOutageSuspectBatches(stage)
+			l.requeueJob(job)
+		}
+	})
 }
 
 // hasRunningOrRunnableBatch reports whether the stage may still have a success before its outage suspects are resolved,

@@ -206,6 +206,9 @@ func (l *Ledger) requeueJob(job *job) {
 	l.recordJobWaitReason(job)
 	for _, stage := range job.openStages {
 		l.releaseSurplusClaims(stage)
+		if isLive {
+			l.scheduleResolutionOfStrandedSuspects(stage)
+		}
 	}
 }
 

@@ -85,6 +85,9 @@ func (l *Ledger) recordIneligibility(batch *batch, worker *workers.Worker, attem
 // recheckAllEligibility applies failOrPauseIfIneligible to all jobs in which a worker may lack something. Call it when
 // a worker or a pool is no longer available.
 func (l *Ledger) recheckAllEligibility() {
+	if l.repeatedOffers.isScheduled { // batches may have been waiting for that worker or pool
+		l.needsOfferToAllWorkers = true
+	}
 	for _, id := range slices.Sorted(maps.Keys(l.jobsWithFailedAttempts)) {
 		for _, stage := range l.liveJobs[id].openStages {
 			l.recheckStageEligibility(stage)

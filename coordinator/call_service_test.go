@@ -324,8 +324,8 @@ func TestCall_MovesOnFromAFrozenWorker(t *testing.T) {
 		healthy := w.attachWithFunctions("healthy", "f").sendHeartbeats().serve("f", 1)
 		for range 2 {
 			b := healthy.nextBundle()
-			if len(b.GetItems()) != 1 || !b.GetIsIsolated() {
-				t.Errorf("a lost item was sent in %v, want an isolated bundle", b)
+			if len(b.GetItems()) != 1 {
+				t.Errorf("a lost item was sent in %v, want a bundle of its own", b)
 			}
 			healthy.echo(b)
 		}

@@ -44,7 +44,7 @@ func (r *Router) trySendBundle(q *queue) (sent bool) {
 		return false
 	}
 
-	for _, level := range [...]isolation{exclusive, isolated, shared} {
+	for _, level := range [...]isolation{exclusive, isolated, separate, shared} {
 		first := q.waiting[level].first
 		if first == nil {
 			continue
@@ -126,7 +126,7 @@ func (r *Router) sendBundle(s *Stream, first *item, maxItems int) {
 	q := first.call.queue
 	w := s.offer.worker
 	b := &bundle{stream: s, sentAt: r.now, isTypical: first.isolation == shared}
-	encoded := &workpb.CallBundle{IsIsolated: first.isolation != shared, Items: make([]*workpb.CallItem, 0, maxItems)}
+	encoded := &workpb.CallBundle{IsIsolated: first.isolation >= isolated, Items: make([]*workpb.CallItem, 0, maxItems)}
 	for it := first; it != nil && b.size < maxItems && s.hasRoomFor(it); it = q.waiting[first.isolation].first {
 		r.stopWaiting(it)
 		s.lastID++

@@ -27,9 +27,10 @@
 //
 // A Go function's crash ends the whole worker, and the router sees only that its streams end, as it does if the worker is
 // killed. An isolated bundle proves nothing then, because Go functions share their process with all other bundles of the
-// worker. An isolated item that is lost in this way becomes exclusive: the router lets a worker finish the bundles of
-// all its functions, and sends it nothing else until the item is answered. Only then does the end of a stream count.
-// Exclusion is the second step because it leaves most of a worker idle, which a single kill doesn't justify.
+// worker. So each item is first sent again in a separate bundle, which may run beside others. If it is lost in this way
+// again, it becomes exclusive: the router lets a worker finish the bundles of all its functions, and sends it nothing
+// else until the item is answered. Only then does the end of a stream count. Isolation and exclusion leave most of an
+// async function's process or of a worker idle, which a single kill doesn't justify.
 //
 // An item fails at its third counted loss. One that always crashes thus ends four Python processes, or five workers.
 //

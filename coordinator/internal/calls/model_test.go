@@ -77,7 +77,8 @@ type fakeItem struct {
 	answer           string
 	losses           int
 	lossesAlone      int
-	blamelessLosses  int // the losses that a kill or a freeze has caused
+	hasCrashed       bool // a worker has reported the item as lost
+	blamelessLosses  int  // the losses that a kill or a freeze has caused
 }
 
 func (w *world) check(holds bool, format string, args ...any) {
@@ -237,6 +238,7 @@ func (w *world) work(f *fakeWorker, mayReturnItems bool) {
 	case it.isCrasher:
 		for _, lost := range slices.Clone(b.items) {
 			lost.losses++
+			lost.hasCrashed = true
 			if b.isIsolated {
 				lost.lossesAlone++
 			}
@@ -310,8 +312,9 @@ func (w *world) receiveBundle(s *fakeStream, encoded *workpb.CallBundle) {
 		w.check(!it.call.isGone && !it.call.hasEnded, "item %d was sent after its call had ended", number)
 		w.check(it.call.Request.GetFunction() == s.function && f.suits(it.call), "item %d went to an unsuitable stream", number)
 		w.check(it.call.User == b.items[0].call.User, "a bundle has items of two users")
-		w.check(b.isIsolated == (it.losses > 0) && (!b.isIsolated || size == 1), "item %d with %d losses is in the bundle %v", number, it.losses, encoded)
-		w.check(it.losses < 5, "item %d was sent again after five losses", number)
+		w.check(b.isIsolated == (it.hasCrashed || it.losses > 1), "item %d with %d losses is in the bundle %v", number, it.losses, encoded)
+		w.check(it.losses == 0 || size == 1, "item %d shares a bundle after a loss", number)
+		w.check(it.losses < 5 || it.losses == 5 && it.hasCrashed, "item %d was sent again after %d losses", number, it.losses)
 		it.holder, it.id = s, sent.GetId()
 		it.isAlone = len(others) == 0 && size == 1
 	}

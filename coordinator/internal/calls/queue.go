@@ -12,6 +12,7 @@ type isolation uint8
 
 const (
 	shared    isolation = iota // the item may share a bundle
+	separate                   // the item has a bundle to itself
 	isolated                   // the item has a bundle and a process to itself
 	exclusive                  // the item has a worker to itself
 )

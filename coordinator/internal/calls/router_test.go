@@ -223,3 +223,21 @@ func TestRouter_FitsOutcomesIntoAResponse(t *testing.T) {
 		}
 	}
 }
+
+// An isolated bundle stalls the other calls of an async function, and a worker's death is no reason for that.
+func TestRouter_IsolatesAnItemOnlyAfterItsProcessHasCrashed(t *testing.T) {
+	f := newFixture(true, nil)
+	f.call("ann", 2, nil)
+	wantSizes(t, f.exchange(1), 2)
+	f.stream, _ = f.OpenStream(0, f.stream.offer.terms, "", func() {})
+	bundles := f.exchange(2)
+	wantSizes(t, bundles, 1, 1)
+	if bundles[0].GetIsIsolated() {
+		t.Error("an item is isolated after the end of its stream")
+	}
+
+	bundles = f.exchange(1, &workpb.ItemOutcome{Id: bundles[0].GetItems()[0].GetId(), IsLost: true})
+	if !bundles[0].GetIsIsolated() {
+		t.Error("an item is not isolated after a crash of its process")
+	}
+}

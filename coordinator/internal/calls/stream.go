@@ -111,10 +111,13 @@ func (r *Router) handleOutcome(s *Stream, it *item, reported *workpb.ItemOutcome
 // handleLoss sends a lost item again, or fails it. The loss counts if the item had at least the isolation that rules out
 // other causes. The worker's account of the loss may be nil.
 func (r *Router) handleLoss(it *item, conclusive isolation, reported *pb.Failure) {
-	if it.isolation >= conclusive {
+	switch {
+	case it.isolation >= conclusive:
 		it.countedLosses++
-	} else {
-		it.isolation++
+	case it.isolation == shared && conclusive == exclusive:
+		it.isolation = separate
+	default:
+		it.isolation = conclusive
 	}
 	if it.countedLosses < maxCountedLosses {
 		r.requeue(it, nil)

@@ -33,6 +33,8 @@ ENCODING_BY_HINT = {"": UNSPECIFIED, "bytes": BYTES, "str": TEXT}
 LIST_HINT = re.compile(r"(?:[Ll]ist|(?:Mutable)?Sequence|Iterable|Iterator|Collection)(?:\[(.*)\])?")
 COLUMN_HINT = re.compile(r"str|bytes|int|float|bool|" + LIST_HINT.pattern)
 ACCEPTS_TEXT_HINT = re.compile(r"|Any|object|Optional\[str\]|str\|None")
+# These hints accept bytes among other types, so parsing an item would turn b"12" into 12.
+ACCEPTS_BYTES_HINT = re.compile(r"Any|object|(Optional|Union)\[(.+,)?bytes(,.+)?\]|(.+\|)?bytes(\|.+)?")
 
 
 def read_hint(annotation: Any, function: Any, is_list: bool) -> str:
@@ -185,7 +187,8 @@ class Server:
         self.returns_text = value_hint == "str"
 
         # The runner reports this attribute to the worker; see parseSignature.
-        self.asynchronous = self.is_async | ENCODING_BY_HINT.get(self.item_hint, JSON) << 1
+        default = UNSPECIFIED if ACCEPTS_BYTES_HINT.fullmatch(self.item_hint) else JSON
+        self.asynchronous = self.is_async | ENCODING_BY_HINT.get(self.item_hint, default) << 1
 
     def serve(self) -> None:
         if self.is_async:

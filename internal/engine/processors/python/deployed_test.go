@@ -260,6 +260,9 @@ func TestDeployed_HintsChooseEncodings(t *testing.T) {
 		{"", text, ": int) -> str", "TEXT 12", "TEXT '12'", "TEXT 12", "TEXT 12"},
 		{"python-batches", list, ": 'Sequence[bytes]') -> 'list[str]'", "TEXT b'12'", "TEXT b'12'", "TEXT b'12'", "TEXT b'12'"},
 		{"python-batches", "import typing\nTexts = typing.List[str]\n" + list, ": 'Texts') -> Texts", "TEXT '12'", "TEXT '12'", "failed: *", "TEXT '12'"},
+		{"", text, ": 'Any')", `JSON "b'12'"`, `JSON "'12'"`, `JSON "12"`, `JSON "12"`},
+		{"", text, ": 'bytes | None')", `JSON "b'12'"`, `JSON "'12'"`, `JSON "12"`, `JSON "12"`},
+		{"python-batches", list, ": 'List[Union[str, bytes]]')", `JSON "b'12'"`, `JSON "'12'"`, `JSON "12"`, `JSON "12"`},
 		{"python-batches", list, ": list)", `JSON "b'12'"`, `JSON "'12'"`, `JSON "12"`, `JSON "12"`},
 	} {
 		t.Run(test.signature, func(t *testing.T) {

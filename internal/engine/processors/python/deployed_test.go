@@ -408,6 +408,15 @@ func TestDeployed_TimeoutFailsOnlySlowItem(t *testing.T) {
 		d.expectOutcomes(d.callWords("wait"), timedOut)
 		d.expectLoads(1)
 	})
+	t.Run("short calls that block the event loop", func(t *testing.T) {
+		d := deploy(t, "timeout=1s", "async def f(x):\n  time.sleep(0.1)\n  return x")
+		var calls sync.WaitGroup
+		for range 40 {
+			calls.Go(func() { d.expectOutcomes(d.callWords("a"), `JSON "a"`) })
+		}
+		calls.Wait()
+		d.expectLoads(1)
+	})
 	t.Run("blocked event loop", func(t *testing.T) {
 		d := deploy(t, "timeout=1s", asyncModule)
 		bystander := inBackground(func() []string { return d.callWords("wait") })

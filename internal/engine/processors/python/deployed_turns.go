@@ -47,6 +47,7 @@ type processLoad struct {
 	*process
 	openTurns        int
 	hasExclusiveTurn bool
+	requests         []*turn // the turns whose requests are open, the oldest first
 }
 
 // turn is the right to send one request to a process.
@@ -58,7 +59,7 @@ type turn struct {
 	load    *processLoad
 	err     error
 
-	timeoutTimer *time.Timer
+	timeoutTimer *time.Timer // set once the request is the oldest in its process; guarded by turnScheduler.mu
 	hasTimedOut  atomic.Bool
 }
 
@@ -149,16 +150,20 @@ func (s *turnScheduler) findProcess(isExclusive bool) (best *processLoad) {
 
 // end passes the process on to the next turn.
 func (t *turn) end() {
+	s := &t.function.turns
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	if t.timeoutTimer != nil {
 		t.timeoutTimer.Stop()
 	}
 
-	s := &t.function.turns
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if t.load != nil {
-		t.load.openTurns--
-		t.load.hasExclusiveTurn = false
+	if p := t.load; p != nil {
+		p.openTurns--
+		p.hasExclusiveTurn = false
+		if i := slices.Index(p.requests, t); i >= 0 {
+			p.requests = slices.Delete(p.requests, i, i+1)
+		}
+		p.timeOldestRequest()
 	}
 	s.grantTurns()
 }
@@ -166,6 +171,23 @@ func (t *turn) end() {
 // openRequest registers the turn's request, which the caller must then write. The turn ends with that request. If the
 // request exceeds the function's timeout, the process is killed.
 func (t *turn) openRequest(attempt *processor.Attempt) *callResponse {
+	s := &t.function.turns
+	s.mu.Lock()
+	t.load.requests = append(t.load.requests, t)
+	t.load.timeOldestRequest()
+	s.mu.Unlock()
+	return t.load.registerRequest(attempt, t.end)
+}
+
+// timeOldestRequest starts the timeout of the oldest open request, unless it is running already. Later requests are not
+// timed yet, because an async function that blocks its event loop makes them wait for all earlier ones. The caller holds
+// turnScheduler.mu.
+func (p *processLoad) timeOldestRequest() {
+	if len(p.requests) == 0 || p.requests[0].timeoutTimer != nil {
+		return
+	}
+
+	t := p.requests[0]
 	limit := t.function.Timeout + requestCallWindow // each call of a request starts within the window
 	if t.function.signature.isAsync {
 		limit += timeoutGracePeriod // Python cancels the call itself, unless its event loop is blocked
@@ -176,7 +198,6 @@ func (t *turn) openRequest(attempt *processor.Attempt) *callResponse {
 		t.function.host.Logger.Warn("a call has exceeded the function's timeout, so its process is ended", "timeout", t.function.Timeout)
 		t.load.Discard()
 	})
-	return t.load.registerRequest(attempt, t.end)
 }
 
 // hasStarted reports whether a process that has ended had begun to work on the turn's request.

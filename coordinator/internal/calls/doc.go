@@ -34,6 +34,9 @@
 //
 // An item fails at its third counted loss. One that always crashes thus ends four Python processes, or five workers.
 //
+// A worker that can't load its function any more returns each item at once, and so always has credit. That is no loss:
+// the item waits for another worker, and fails only if all workers that could run it are broken too.
+//
 // # Cost
 //
 // A step takes time for the items that it adds, sends, answers or drops, and may look at a function's queues and

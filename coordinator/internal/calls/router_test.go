@@ -241,3 +241,31 @@ func TestRouter_IsolatesAnItemOnlyAfterItsProcessHasCrashed(t *testing.T) {
 		t.Error("an item is not isolated after a crash of its process")
 	}
 }
+
+func TestRouter_FailsItemsOfABrokenWorkerOnlyIfNoOtherCanRunThem(t *testing.T) {
+	broken := newFixture(true, nil)
+	broken.AttachWorker(0, WorkerSession{Name: "busy", Functions: []string{"f"}})
+	broken.SetWorkerState(0, "busy", Ready)
+	busy := &fixture{Router: broken.Router}
+	busy.stream, _ = busy.OpenStream(0, &workpb.FunctionOffer{Worker: "busy", Function: "f", MaxItems: 10, TakesBatches: true}, "", func() {})
+	refuse := func(f *fixture, bundles []*workpb.CallBundle) []*workpb.CallBundle {
+		outcomes := outcomesFor(bundles[0], func(int) *pb.CallOutcome { return &pb.CallOutcome{Failure: newFailure("no model")} })
+		for _, outcome := range outcomes {
+			outcome.IsUnavailable = true
+		}
+		return f.exchange(1, outcomes...)
+	}
+
+	c := broken.call("ann", 2, nil)
+	wantSizes(t, refuse(broken, broken.exchange(1)))
+	if c.hasEnded {
+		t.Fatalf("got %v, although another worker has the function", c.Outcomes)
+	}
+
+	bundles := busy.exchange(1)
+	wantSizes(t, bundles, 2)
+	refuse(busy, bundles)
+	if !c.hasEnded || c.Outcomes[0].GetFailure().GetMessage() != "no model" {
+		t.Errorf("got %v, want the reason once all workers are broken", c.Outcomes)
+	}
+}

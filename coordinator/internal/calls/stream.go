@@ -33,6 +33,7 @@ type Stream struct {
 	pause       time.Duration // the length of the last pause; 0 if the worker has run an item since
 	pausedUntil model.Time    // 0 unless the stream is in Router.pausedStreams
 	timePerItem time.Duration // a moving average; 0 if unknown
+	isBroken    bool          // the worker has failed to load the function, and has run no item since
 
 	heldItems map[uint64]*item
 	lastID    uint64
@@ -89,10 +90,13 @@ func (r *Router) Receive(now model.Time, s *Stream, message *workpb.ServeRequest
 
 func (r *Router) handleOutcome(s *Stream, it *item, reported *workpb.ItemOutcome) {
 	c := it.call
-	hasRun := reported.GetOutcome() != nil && !reported.GetIsLost()
+	hasRun := reported.GetOutcome() != nil && !reported.GetIsLost() && !reported.GetIsUnavailable()
 	r.takeFromBundle(it, hasRun)
 	if hasRun {
 		s.pause = 0
+		s.isBroken = false
+	} else if reported.GetIsUnavailable() {
+		s.isBroken = true
 	}
 
 	switch {
@@ -102,10 +106,22 @@ func (r *Router) handleOutcome(s *Stream, it *item, reported *workpb.ItemOutcome
 		r.answer(it, reported.GetOutcome())
 	case reported.GetIsLost():
 		r.handleLoss(it, isolated, reported.GetOutcome().GetFailure())
+	case reported.GetIsUnavailable() && reported.GetOutcome() != nil && !c.queue.hasWorkingStream():
+		r.answer(it, reported.GetOutcome())
 	default:
 		r.pauseStream(s)
 		r.requeue(it, it.call.queue.waiting[it.isolation].first)
 	}
+}
+
+// hasWorkingStream reports whether a ready worker that is not known to be broken serves the queue, however busy it is.
+func (q *queue) hasWorkingStream() bool {
+	for _, o := range q.function.offers {
+		if o.isUsable() && !o.stream.isBroken && o.checkTerms(q.user.name, q.labels) == noObstacle {
+			return true
+		}
+	}
+	return false
 }
 
 // handleLoss sends a lost item again, or fails it. The loss counts if the item had at least the isolation that rules out

@@ -365,7 +365,10 @@ type ItemOutcome struct {
 	Outcome *millracev1.CallOutcome `protobuf:"bytes,2,opt,name=outcome,proto3" json:"outcome,omitempty"`
 	// The process ended while it ran this item, possibly with others. The leader sends the item again in an isolated
 	// bundle, and passes the failure in `outcome` to the caller if the item is lost three times in isolation.
-	IsLost        bool `protobuf:"varint,3,opt,name=is_lost,json=isLost,proto3" json:"is_lost,omitempty"`
+	IsLost bool `protobuf:"varint,3,opt,name=is_lost,json=isLost,proto3" json:"is_lost,omitempty"`
+	// The item was not started, because the worker can't load the function any more. The leader sends the item to
+	// another worker, and passes the failure in `outcome` to the caller only if none can run it.
+	IsUnavailable bool `protobuf:"varint,4,opt,name=is_unavailable,json=isUnavailable,proto3" json:"is_unavailable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -421,6 +424,13 @@ func (x *ItemOutcome) GetIsLost() bool {
 	return false
 }
 
+func (x *ItemOutcome) GetIsUnavailable() bool {
+	if x != nil {
+		return x.IsUnavailable
+	}
+	return false
+}
+
 var File_millrace_work_v1_function_service_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_function_service_proto_rawDesc = "" +
@@ -448,11 +458,12 @@ const file_millrace_work_v1_function_service_proto_rawDesc = "" +
 	"\bCallItem\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x126\n" +
-	"\bencoding\x18\x03 \x01(\x0e2\x1a.millrace.v1.ValueEncodingR\bencoding\"j\n" +
+	"\bencoding\x18\x03 \x01(\x0e2\x1a.millrace.v1.ValueEncodingR\bencoding\"\x91\x01\n" +
 	"\vItemOutcome\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x122\n" +
 	"\aoutcome\x18\x02 \x01(\v2\x18.millrace.v1.CallOutcomeR\aoutcome\x12\x17\n" +
-	"\ais_lost\x18\x03 \x01(\bR\x06isLost2_\n" +
+	"\ais_lost\x18\x03 \x01(\bR\x06isLost\x12%\n" +
+	"\x0eis_unavailable\x18\x04 \x01(\bR\risUnavailable2_\n" +
 	"\x0fFunctionService\x12L\n" +
 	"\x05Serve\x12\x1e.millrace.work.v1.ServeRequest\x1a\x1f.millrace.work.v1.ServeResponse(\x010\x01B9Z7github.com/millrace/millrace/internal/gen/workv1;workv1b\x06proto3"
 

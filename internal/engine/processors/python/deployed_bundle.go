@@ -89,7 +89,7 @@ func (r *bundleRun) runItems(items []*workpb.CallItem) error {
 	for len(items) > 0 {
 		t, err := r.awaitTurn(r.ctx, callQueue, r.IsIsolated)
 		if err != nil {
-			r.reportUnfinished(items, items, err)
+			r.reportUnavailable(items, err)
 			return nil
 		}
 
@@ -227,6 +227,19 @@ func (r *bundleRun) reportUnfinished(items, lost []*workpb.CallItem, reason erro
 			outcome = r.newFailedOutcome(item, reason)
 			outcome.IsLost = true
 		}
+		r.Report(outcome)
+	}
+}
+
+// reportUnavailable returns items for which there is no process, so that the leader can try another worker.
+func (r *bundleRun) reportUnavailable(items []*workpb.CallItem, reason error) {
+	if r.ctx.Err() != nil {
+		r.reportUnfinished(items, nil, nil)
+		return
+	}
+	for _, item := range items {
+		outcome := r.newFailedOutcome(item, reason)
+		outcome.IsUnavailable = true
 		r.Report(outcome)
 	}
 }

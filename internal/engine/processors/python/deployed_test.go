@@ -147,6 +147,8 @@ func describeOutcome(o *workpb.ItemOutcome) string {
 	switch failure := o.GetOutcome().GetFailure(); {
 	case o.IsLost:
 		return "lost: " + failure.GetMessage() + failure.GetDetail()
+	case o.IsUnavailable:
+		return "unavailable: " + failure.GetMessage()
 	case o.Outcome == nil:
 		return "absent"
 	case failure != nil:
@@ -380,7 +382,7 @@ func TestDeployed_FailingReloadReachesCallers(t *testing.T) {
 	d := deploy(t, "", "f = act\nassert not os.path.exists(HERE + '/broken'), 'no model'")
 	d.writeFile("broken", "")
 	d.expectOutcomes(d.callWords("crash"), "lost: *")
-	d.expectOutcomes(d.callWords("a"), "lost: *cannot load model:f: AssertionError: no model*")
+	d.expectOutcomes(d.callWords("a"), "unavailable: *cannot load model:f: AssertionError: no model*")
 	if _, err := d.runJob(t.Context(), processor.CallPolicy{}, wordsInput("a")); err == nil || !strings.Contains(err.Error(), "no model") {
 		t.Errorf("the job: %v", err)
 	}

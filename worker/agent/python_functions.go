@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/planner"
@@ -24,6 +25,9 @@ import (
 
 // functionsCacheOwner takes the place of a user's name for the functions' cache folder. No user's name has a NUL.
 const functionsCacheOwner = "\x00functions"
+
+// maxReloadWait keeps calls from waiting for a large model to load again, since another worker may be able to run them.
+const maxReloadWait = time.Second
 
 // deployPythonFunctions loads the functions, and removes their GPUs from Config.GPUs. After an error, none is loaded.
 func (a *Agent) deployPythonFunctions(ctx context.Context) error {
@@ -118,6 +122,7 @@ func (a *Agent) deployPythonFunction(ctx context.Context, d python.Deployment, g
 		Sandbox:       isolator.ForUser(functionsCacheOwner, slices.Concat(gpus...)),
 		GPUsByProcess: gpus, Threads: max(a.config.Cores/d.Processes, 1),
 		DefaultEnv: a.config.Environment.defaultVariables(nil), Logger: a.logger.With("function", d.Name),
+		MaxReloadWait: maxReloadWait,
 	})
 }
 

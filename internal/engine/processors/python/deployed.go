@@ -57,6 +57,9 @@ type Host struct {
 	DefaultEnv map[string]string
 	// TempDir is the worker's folder for temporary files.
 	TempDir string
+	// MaxReloadWait is how long a bundle waits while no process is loaded, before it is returned to the leader. Zero means
+	// no limit.
+	MaxReloadWait time.Duration
 	// Logger receives the function's output, and a line for each load and crash.
 	Logger *slog.Logger
 }

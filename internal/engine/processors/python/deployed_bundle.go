@@ -233,7 +233,7 @@ func (r *bundleRun) reportUnfinished(items, lost []*workpb.CallItem, reason erro
 
 // reportUnavailable returns items for which there is no process, so that the leader can try another worker.
 func (r *bundleRun) reportUnavailable(items []*workpb.CallItem, reason error) {
-	if r.ctx.Err() != nil {
+	if r.ctx.Err() != nil || errors.Is(reason, errStillLoading) {
 		r.reportUnfinished(items, nil, nil)
 		return
 	}

@@ -391,6 +391,20 @@ func TestDeployed_FailingReloadReachesCallers(t *testing.T) {
 	d.await("the function works again", func() bool { return d.callWords("a")[0] == `JSON "a"` })
 }
 
+func TestDeployed_SlowReloadReturnsItems(t *testing.T) {
+	d := deploy(t, "", "f = act\nwhile os.path.exists(HERE + '/slow'): time.sleep(0.002)")
+	d.host.MaxReloadWait = time.Millisecond
+	d.writeFile("slow", "")
+	d.expectOutcomes(d.callWords("crash"), "lost: *")
+	d.awaitLog("will be loaded again")
+	d.expectOutcomes(d.callWords("a b"), "absent", "absent")
+
+	isolated := inBackground(func() []string { return d.runBundle(true, callspec.Text, "a") })
+	d.awaitWaiting(callQueue, 1)
+	must.OK(t, os.Remove(filepath.Join(d.dir, "slow")))
+	d.expectOutcomes(<-isolated, `JSON "a"`)
+}
+
 func TestDeployed_TimeoutFailsOnlySlowItem(t *testing.T) {
 	longtest.Skip(t)
 	const timedOut = "failed: *exceeded its timeout of 1s*"

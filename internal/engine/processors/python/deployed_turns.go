@@ -2,6 +2,7 @@ package python
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -64,7 +65,7 @@ type turn struct {
 }
 
 // awaitTurn waits for a turn, which the caller must pass to either openRequest or end. If isIsolated is set, nothing
-// else runs in the process during the turn. It fails if ctx ends, or if no process can be loaded.
+// else runs in the process during the turn. It fails if ctx ends, if no process can be loaded, or with errStillLoading.
 func (f *DeployedFunction) awaitTurn(ctx context.Context, queue turnQueue, isIsolated bool) (*turn, error) {
 	s := &f.turns
 	t := &turn{function: f, isExclusive: isIsolated || !f.signature.isAsync}
@@ -78,17 +79,38 @@ func (f *DeployedFunction) awaitTurn(ctx context.Context, queue turnQueue, isIso
 	t.decided = make(chan struct{})
 	s.mu.Unlock()
 
-	select {
-	case <-t.decided:
-		return t, t.err
-	case <-ctx.Done():
+	// An isolated item stays, because it may be the one that crashes, and would unload the other workers too.
+	var reloadChecks <-chan time.Time
+	if queue == callQueue && !isIsolated {
+		reloadChecks = time.Tick(f.host.MaxReloadWait)
+	}
+	var err error
+	for err == nil {
+		select {
+		case <-t.decided:
+			return t, t.err
+		case <-ctx.Done():
+			err = context.Cause(ctx)
+		case <-reloadChecks:
+			if !s.hasLoadedProcess() {
+				err = errStillLoading
+			}
+		}
 	}
 
 	s.mu.Lock()
 	s.waiting[queue] = slices.DeleteFunc(s.waiting[queue], func(other *turn) bool { return other == t })
 	s.mu.Unlock()
 	t.end()
-	return nil, context.Cause(ctx)
+	return nil, err
+}
+
+var errStillLoading = errors.New("it is being loaded again")
+
+func (s *turnScheduler) hasLoadedProcess() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.ContainsFunc(s.replicas, func(r replica) bool { return r.load != nil })
 }
 
 // setReplica installs a loaded process, or records that there is none.

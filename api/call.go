@@ -35,8 +35,9 @@ func WithWorkerLabels(labels map[string]string) CallOption {
 // If O is or contains an interface, a JSON number becomes a json.Number, so that it isn't rounded.
 //
 // An item fails alone, with its own Err, if the function fails for it, if the item or its values exceed 3 MiB, or if a
-// conversion would change a value, as for invalid UTF-8 in JSON or a null in a number. Call itself returns an error only
-// if there are no results, for example with the code NotFound if no worker offers the function.
+// conversion would change a value, as for invalid UTF-8 in JSON, a null in a number or a list in an array of another
+// length. Call itself returns an error only if there are no results, for example with the code NotFound if no worker
+// offers the function.
 //
 // Call waits through a failover, an outage or an overload until ctx ends, so give ctx a deadline. However, it fails at
 // once if no coordinator has ever answered the client. A list of more than 1,000 items or 3 MiB is sent in several

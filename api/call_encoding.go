@@ -88,8 +88,12 @@ func decodeJSON(data []byte, pointer any) error {
 		return errors.New("it has more than one JSON value")
 	}
 
+	t := reflect.TypeOf(pointer).Elem()
+	if err := strictjson.CheckArrayLengths(t, data); err != nil {
+		return err
+	}
 	if !bytes.Contains(data, []byte("null")) {
 		return nil
 	}
-	return strictjson.NewNullRule(reflect.TypeOf(pointer).Elem()).Check(data)
+	return strictjson.NewNullRule(t).Check(data)
 }

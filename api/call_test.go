@@ -82,6 +82,7 @@ func TestCall_NeverChangesValues(t *testing.T) {
 	wantEcho(t, client, json.Number("123"), 123)
 	wantEcho(t, client, 1<<53+1, any(json.Number("9007199254740993")))
 	wantEcho(t, client, map[string]int{"x": 1}, point{1})
+	wantEcho(t, client, map[string][]int{"a": {1, 2}}, map[string][2]int{"a": {1, 2}})
 	wantEcho(t, client, any(nil), (*point)(nil))
 
 	wantItemError[any](t, client, []string{"\xff"}, "not valid UTF-8")
@@ -90,6 +91,8 @@ func TestCall_NeverChangesValues(t *testing.T) {
 	wantItemError[int](t, client, "123", "cannot decode")
 	wantItemError[int](t, client, []byte("1 2"), "more than one")
 	wantItemError[string](t, client, 123, "expected a string")
+	wantItemError[[2]float32](t, client, []int{1, 2, 3}, "has 3 elements")
+	wantItemError[[]*struct{ V [2]int }](t, client, json.RawMessage(`[null,{"v":[1]}]`), "has 1 elements")
 	wantItemError[float64](t, client, any(nil), "is null")
 	wantItemError[[]point](t, client, json.RawMessage(`[{"x":null}]`), "[0].x is null")
 }

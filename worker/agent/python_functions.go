@@ -23,8 +23,9 @@ import (
 // its sandbox, and package python then keeps it loaded. The operator has chosen this code, so it needs no entry in
 // Config.AllowCommands. Its processes are outside processPool, and take no slots.
 
-// functionsCacheOwner takes the place of a user's name for the functions' cache folder. No user's name has a NUL.
-const functionsCacheOwner = "\x00functions"
+// functionsCacheOwner takes the place of a user's name for the functions' cache folder. Without TLS, a job can
+// claim any name of up to 63 bytes, so this one is longer.
+const functionsCacheOwner = "the Python functions that the operator has deployed on this worker with --function"
 
 // maxReloadWait keeps calls from waiting for a large model to load again, since another worker may be able to run them.
 const maxReloadWait = time.Second

@@ -8,6 +8,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python"
 )
 
+func TestFunctionsCacheOwner_IsTooLongForAUser(t *testing.T) {
+	if len(functionsCacheOwner) <= 63 {
+		t.Errorf("a job of the user %q could write to the functions' cache", functionsCacheOwner)
+	}
+}
+
 func TestAssignGPUs_LeavesOnlyUnusedGPUsToJobs(t *testing.T) {
 	deployments := []python.Deployment{
 		{Name: "half", Processes: 3, GPUShare: 500},

@@ -44,10 +44,7 @@ func WithWorkerLabels(labels map[string]string) CallOption {
 // requests, one after the other. An item can run more than once: after a failure, and if the values of its request exceed
 // 3 MiB together, because Call then repeats the items whose values didn't fit.
 func Call[I, O any](ctx context.Context, c *Client, function string, items []I, options ...CallOption) ([]CallResult[O], error) {
-	call := &functionCall[O]{
-		client: c, function: function, options: options,
-		decoder: newValueDecoder(reflect.TypeFor[O]()), results: make([]CallResult[O], len(items)),
-	}
+	call := &functionCall[O]{client: c, function: function, options: options, results: make([]CallResult[O], len(items))}
 	ctx = WithRetryTimeout(ctx, RetryForever)
 
 	var part callPart
@@ -83,7 +80,6 @@ type functionCall[O any] struct {
 	client   *Client
 	function string
 	options  []CallOption
-	decoder  valueDecoder
 	results  []CallResult[O]
 }
 
@@ -152,7 +148,7 @@ func (c *functionCall[O]) decodeOutcome(outcome *pb.CallOutcome) CallResult[O] {
 
 	values := make([]O, len(outcome.GetValues()))
 	for i, data := range outcome.GetValues() {
-		if err := c.decoder.decode(data, outcome.GetEncoding(), &values[i]); err != nil {
+		if err := decodeValue(data, outcome.GetEncoding(), &values[i]); err != nil {
 			return CallResult[O]{Err: newItemError("cannot decode the value of the function %s as %v: %v", c.function, reflect.TypeFor[O](), err)}
 		}
 	}

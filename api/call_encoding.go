@@ -37,33 +37,24 @@ func encodeItem(pointer any) ([]byte, pb.ValueEncoding, error) {
 	return data, callspec.JSON, err
 }
 
-// valueDecoder decodes the values of one type.
-type valueDecoder struct {
-	encoding pb.ValueEncoding
-	isAny    bool
-}
-
-func newValueDecoder(t reflect.Type) valueDecoder {
-	return valueDecoder{encoding: encodingOf(t), isAny: t.Kind() == reflect.Interface && t.NumMethod() == 0}
-}
-
-// decode stores a value in the variable that a pointer refers to.
-func (d valueDecoder) decode(data []byte, from pb.ValueEncoding, pointer any) error {
+// decodeValue stores a value in the variable that a pointer refers to.
+func decodeValue(data []byte, from pb.ValueEncoding, pointer any) error {
 	v := reflect.ValueOf(pointer).Elem()
+	isAny, to := v.Kind() == reflect.Interface && v.Type().NumMethod() == 0, encodingOf(v.Type())
 	switch {
-	case d.isAny && from == callspec.Text:
+	case isAny && from == callspec.Text:
 		v.Set(reflect.ValueOf(string(data)))
 		return nil
-	case d.isAny && from == callspec.Bytes:
+	case isAny && from == callspec.Bytes:
 		v.Set(reflect.ValueOf(data))
 		return nil
 	}
 
-	data, err := callspec.Convert(data, from, d.encoding)
+	data, err := callspec.Convert(data, from, to)
 	if err != nil {
 		return err
 	}
-	switch d.encoding {
+	switch to {
 	case callspec.Text:
 		v.SetString(string(data))
 	case callspec.Bytes:

@@ -117,11 +117,8 @@ type activeAttempt struct {
 }
 
 // New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing runs yet,
-// except for the processes of its Python functions.
-func New(config Config) (*Agent, error) { return NewContext(context.Background(), config) }
-
-// NewContext is like New, but gives up loading the Python functions when ctx ends.
-func NewContext(ctx context.Context, config Config) (*Agent, error) {
+// except for the processes of its Python functions. It gives up loading these when ctx ends.
+func New(ctx context.Context, config Config) (*Agent, error) {
 	config = config.withDefaults()
 	err := config.Validate()
 	if config.Dial == nil {

@@ -170,7 +170,7 @@ func startWorker(t *testing.T, change ...func(*agent.Config)) (*fakeCoordinator,
 	for _, c := range change {
 		c(&config)
 	}
-	a, err := agent.New(config)
+	a, err := agent.New(context.Background(), config)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -380,7 +380,7 @@ func TestShutdown_DrainDeadlineReturnsLeases(t *testing.T) {
 }
 
 func TestConfig_ReportsAllErrors(t *testing.T) {
-	_, err := agent.New(agent.Config{TempBytes: -1})
+	_, err := agent.New(context.Background(), agent.Config{TempBytes: -1})
 	for _, want := range []string{"name", "memory", "connection", "slots", "temporary"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q is missing in: %v", want, err)

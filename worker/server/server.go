@@ -169,7 +169,7 @@ func (s *Server) initAgent(ctx context.Context) error {
 		sandbox.Secrets = s.secretFiles()
 	}
 
-	s.agent, err = agent.NewContext(ctx, agent.Config{
+	s.agent, err = agent.New(ctx, agent.Config{
 		// Identity and resources.
 		Name: c.Name, Incarnation: s.incarnation, Host: c.Host, Zone: c.Zone, Labels: c.Labels, Version: c.versionAndBuild(),
 		Slots: c.Slots, MemoryBytes: c.MemoryBytes, GPUs: gpus, TempDir: c.TempDir, TempBytes: c.TempBytes,

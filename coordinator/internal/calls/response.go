@@ -75,7 +75,6 @@ func shortFailure(outcome *pb.CallOutcome) *pb.Failure {
 	for _, value := range outcome.GetValues() {
 		size += len(value)
 	}
-	// The Go and Python clients recognize the first four words, and repeat such an item in a smaller call.
 	return newFailure("the item's result has %d bytes, and doesn't fit into the %d MiB of its call's response: "+
 		"send fewer items in each call, or return smaller values", size, callspec.MaxBytes>>20)
 }

@@ -364,7 +364,7 @@ func (c *Cluster) connectClientAndWorker(config Config) error {
 		config.AdjustWorkerConfig(&workerConfig)
 	}
 
-	worker, err := agent.New(workerConfig)
+	worker, err := agent.New(context.Background(), workerConfig)
 	if err != nil {
 		return err
 	}

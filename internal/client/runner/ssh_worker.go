@@ -52,7 +52,7 @@ func RunSSHWorker(ctx context.Context, config agent.Config) error {
 		if err != nil {
 			return err
 		}
-		worker, err := agent.New(sshWorkerConfig(ctx, config, client))
+		worker, err := agent.New(ctx, sshWorkerConfig(ctx, config, client))
 		if err != nil {
 			return err
 		}

@@ -28,8 +28,6 @@ const (
 	entryHeaderBytes = 5
 	// failedEntry takes the place of the encoding in the outcome of an item that has failed.
 	failedEntry = 255
-	// maxTracebackBytes is the limit of pb.Failure.Detail.
-	maxTracebackBytes = 8 << 10
 )
 
 // CallTraits describes the bundles that the function accepts. An async function of single items takes one item in each
@@ -121,11 +119,7 @@ func (r *bundleRun) runItems(items []*workpb.CallItem) error {
 
 // dropCancelled reports the cancelled items, and returns the others.
 func (r *bundleRun) dropCancelled(items []*workpb.CallItem) []*workpb.CallItem {
-	if !slices.ContainsFunc(items, func(item *workpb.CallItem) bool { return r.IsCancelled(item.Id) }) {
-		return items
-	}
-
-	var live []*workpb.CallItem
+	live := make([]*workpb.CallItem, 0, len(items))
 	for _, item := range items {
 		if r.IsCancelled(item.Id) {
 			r.Report(&workpb.ItemOutcome{Id: item.Id})
@@ -260,7 +254,7 @@ func (t *turn) toError(f *callFailure) error {
 func (r *bundleRun) newFailedOutcome(item *workpb.CallItem, err error) *workpb.ItemOutcome {
 	failure := &pb.Failure{Message: "the function " + r.Name + " failed: " + err.Error(), ExitStatus: -1}
 	if failed, ok := errors.AsType[*callError](err); ok {
-		failure.Detail = protocol.TruncateToTail(failed.traceback, maxTracebackBytes)
+		failure.Detail = protocol.TruncateToTail(failed.traceback, protocol.MaxFailureDetailBytes)
 	}
 	return &workpb.ItemOutcome{Id: item.Id, Outcome: &pb.CallOutcome{Failure: failure}}
 }

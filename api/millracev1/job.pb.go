@@ -1802,7 +1802,7 @@ type Stage struct {
 	// Options for `python`.
 	PythonOptions *PythonOptions `protobuf:"bytes,11,opt,name=python_options,json=pythonOptions,proto3" json:"python_options,omitempty"`
 	// The number of CPU cores for each process. The process occupies this many of the worker's slots, and
-	// its libraries use this many threads. Default: 1.
+	// its libraries use this many threads. A deployed Python function refuses this. Default: 1.
 	Cpus uint32 `protobuf:"varint,12,opt,name=cpus,proto3" json:"cpus,omitempty"`
 	// The number of GPUs for each process: a whole number, or a fraction of one GPU such as 0.5.
 	Gpus float64 `protobuf:"fixed64,13,opt,name=gpus,proto3" json:"gpus,omitempty"`
@@ -1811,7 +1811,8 @@ type Stage struct {
 	// The limits of this program or function. Default: those of the job.
 	Limits *StepLimits `protobuf:"bytes,15,opt,name=limits,proto3" json:"limits,omitempty"`
 	// The memory that each process needs, such as 4GiB. The process occupies as many of the worker's slots as
-	// hold this much memory, and never runs on a worker that has less. Default: the memory of its slots.
+	// hold this much memory, and never runs on a worker that has less. A deployed Python function refuses this.
+	// Default: the memory of its slots.
 	MemoryBytes   int64 `protobuf:"varint,16,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

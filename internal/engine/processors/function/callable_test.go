@@ -105,6 +105,9 @@ func TestMapCallable_FollowsRulesOfJSONJobs(t *testing.T) {
 	wantOutcomes(t, runBundle(t, c, callspec.JSON, "{\n\"n\": 4, \"at\": \"2026-01-02 03:04:05\"}", `{"n":-1}`, `{"n":null}`, `{"n":9}`, "null", ""),
 		`{"root":2,"year":2026}`, `{"root":null,"year":1}`, "!n is null", "!not valid UTF-8", "!null is no record", "!unexpected end")
 
+	pair := newCallable(t, Map("f", func(_ context.Context, r struct{ XY [2]int }, emit func(string)) error { emit("ok"); return nil }))
+	wantOutcomes(t, runBundle(t, pair, callspec.JSON, `{"xy":[1,2]}`, `{"xy":[1,2,3]}`, `{"xy":[1]}`), "ok", "!has 3 elements", "!has 1 elements")
+
 	text := newCallable(t, Map("f", func(_ context.Context, s string, emit func(string)) error { emit(s); return nil }))
 	wantOutcomes(t, runBundle(t, text, callspec.JSON, `"a\nb"`, "123"), "a\nb", "!expected a string")
 }

@@ -158,7 +158,10 @@ func newJSONCodec(t reflect.Type) columnCodec {
 		if err := json.Unmarshal(text, v); err != nil {
 			return err
 		}
-		return nulls.Check(text)
+		if err := nulls.Check(text); err != nil {
+			return err
+		}
+		return strictjson.CheckArrayLengths(t, text)
 	}
 	codec := newMarshalCodec(t, arrow.BinaryTypes.String, strictjson.Marshal, unmarshal)
 	codec.jsonShape = describeJSONShape(t, map[reflect.Type]int{})

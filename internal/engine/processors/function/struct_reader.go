@@ -105,6 +105,9 @@ func newJSONRecordDecoder[R any]() func(text []byte) (R, error) {
 		if err := nulls.Check(text); err != nil {
 			return record, &BadRecord{err.Error()}
 		}
+		if err := strictjson.CheckArrayLengths(reflect.TypeFor[R](), text); err != nil {
+			return record, &BadRecord{err.Error()}
+		}
 		return record, nil
 	}
 }

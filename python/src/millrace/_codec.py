@@ -4,6 +4,8 @@ An item is one line: an int as its digits, a printable str between quotes, and a
 pickle in base64. A line of the output is a pickled list of consecutive results, in base64. In that
 list, a bytes value is the pickle of a result, and any other value is the result itself.
 
+The lines of the items identify a job with a key, so an item's line must stay the same in every release.
+
 The text of this module goes to the workers, so it imports nothing of the package.
 """
 
@@ -11,8 +13,10 @@ from __future__ import annotations
 
 import _pickle as pickle  # the modules pickle and typing would delay the start of each process
 import binascii
+import copyreg
 import io
-from types import GeneratorType
+import sys
+from types import GeneratorType, SimpleNamespace
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,6 +24,11 @@ if TYPE_CHECKING:
     from typing import Any
 
 PROTOCOL = 5
+ARRAY_LABEL = b""  # the persistent ID of the Constructor of arrays
+# A pickler isn't reused after a larger pickle, because clearing its enlarged memo would delay every later
+# value. The next value also gets the plain attempt again, because cloudpickle is slow for many parts.
+SMALL_PICKLE_BYTES = 4096
+PERSISTENT_ID_OPCODE = ord("Q")
 
 
 class NotPlain(Exception):
@@ -38,17 +47,36 @@ def to_line(data: bytes) -> str:
     return binascii.b2a_base64(data, newline=False).decode()
 
 
-def find(shared: Sequence[Any], label: tuple[str, int]) -> object:
-    """Returns a shared value, given its name and its position among those of that name."""
-    name, position = label
-    named = [value for value in shared if value.__name__ == name]
-    if position >= len(named):
-        raise pickle.UnpicklingError(f"a result needs {name!r}, which the function no longer uses")
-    return named[position]
+def load(data: bytes, unpickler_class: Any) -> Any:
+    """Reads a trusted pickle. Only persistent IDs need an unpickler, which is slow to create."""
+    return unpickler_class(io.BytesIO(data)).load() if PERSISTENT_ID_OPCODE in data else pickle.loads(data)
+
+
+def is_array_type(kind: type) -> bool:
+    return kind is getattr(sys.modules.get("numpy"), "ndarray", None)
+
+
+def is_simple_array(array: Any) -> bool:
+    """Reports whether an array is fully described by its bytes, its shape and the name of its dtype."""
+    dtype = array.dtype
+    return (
+        dtype.kind in "biufc"
+        and dtype.isnative
+        and dtype.metadata is None
+        and not dtype.names
+        and array.flags.c_contiguous
+    )
+
+
+class Constructor:
+    """Stands for a function that the reader of a result provides. It is pickled as a persistent ID."""
+
+    def __call__(self) -> None:
+        """Does nothing, but pickle insists on a callable."""
 
 
 class Codec:
-    """Converts items and results. The engine calls `bind`, `encode` and `join`.
+    """Converts items and results. The engine calls `bind`, `encode` and `join`, possibly in several threads.
 
     Attributes:
         shared: The classes and functions that both sides have, although they can't be imported.
@@ -58,48 +86,133 @@ class Codec:
 
     def __init__(self, shared: Sequence[object] = ()) -> None:
         self.shared: list[Any] = []
-        self.labels: dict[int, tuple[str, int]] = {}
-        self.pickler: Any = None
+        self.labels: dict[int, object] = {}  # the persistent IDs, by the `id` of their values
+        self.shared_by_label: dict[tuple[str, int], Any] = {}
         for value in shared:
             self.share(value)
+
+        self.constructors: dict[type, Constructor | None] = {}
+        self.types_with_objects: set[type] = set()  # a recent value of each type has raised NotPlain
+        self.idle_plain_picklers: list[Any] = []
+        self.idle_cloudpicklers: list[Any] = []
+        self.cloudpickler_class: Any = None
+        self.unpickler_class = type(
+            "Unpickler", (pickle.Unpickler,), {"persistent_load": self.persistent_load}
+        )
 
     def share(self, value: Any) -> None:
         """Adds a value. Its label isn't an index, because stored results can outlive a change of the code."""
         name = value.__name__
-        self.labels[id(value)] = name, sum(other.__name__ == name for other in self.shared)
+        label = name, sum(other.__name__ == name for other in self.shared)
+        self.labels[id(value)] = label
+        self.shared_by_label[label] = value
         self.shared.append(value)
 
+    def find(self, label: tuple[str, int]) -> Any:
+        """Returns a shared value, given its name and its position among those of that name."""
+        if label not in self.shared_by_label:
+            raise pickle.UnpicklingError(f"a result needs {label[0]!r}, which the function no longer uses")
+        return self.shared_by_label[label]
+
     def persistent_id(self, value: Any) -> object:
-        """Returns the label of a value in `shared`, or None."""
+        """Returns the label of a value in `shared` or of a Constructor, or None."""
         return self.labels.get(id(value))
 
-    def dumps(self, value: object) -> bytes:
-        """Pickles an item or a result."""
-        data = io.BytesIO()
-        try:
-            PlainPickler(data, PROTOCOL).dump(value)
-            return data.getvalue()
-        except NotPlain:
-            pass
-        return self.dumps_any(value)
+    def persistent_load(self, pid: Any) -> object:
+        """Returns the value of an item's persistent ID, which is a label, or a function and its arguments."""
+        return self.find(pid) if type(pid[0]) is str else pid[0](*pid[1:])
 
-    def dumps_any(self, value: object) -> bytes:
-        """Pickles a value with cloudpickle, and asks `persistent_id` about each of its parts."""
-        data = io.BytesIO()
-        if self.pickler is None:
+    def dumps(self, value: object) -> bytes:
+        """Pickles an item or a result. It reuses picklers, because creating one is slow."""
+        is_plain = type(value) not in self.types_with_objects
+        idle = self.idle_plain_picklers if is_plain else self.idle_cloudpicklers
+        try:
+            pickler = idle.pop()
+        except IndexError:
+            pickler = self.new_pickler(is_plain)
+        if not is_plain:
+            pickler.globals_ref.clear()
+            if pickler.registered != copyreg.dispatch_table:  # an import has registered a type
+                pickler = self.new_pickler(is_plain)
+
+        try:
+            pickler.dump(value)
+        except NotPlain:
+            self.types_with_objects.add(type(value))
+        else:
+            data = b"".join(pickler.chunks)
+            if len(data) <= SMALL_PICKLE_BYTES:
+                pickler.chunks.clear()
+                pickler.clear_memo()
+                idle.append(pickler)
+            else:
+                self.types_with_objects.discard(type(value))
+            return data
+        return self.dumps(value)
+
+    def new_pickler(self, is_plain: bool) -> Any:
+        """Returns a pickler that appends its output to its attribute `chunks`."""
+        chunks: list[bytes] = []
+        file: Any = SimpleNamespace(write=chunks.append)
+        if is_plain:
+            pickler: Any = PlainPickler(file, PROTOCOL)
+        else:
             import cloudpickle
 
-            self.pickler = type("Pickler", (cloudpickle.Pickler,), {"persistent_id": self.persistent_id})
-        self.pickler(data, PROTOCOL).dump(value)
-        return data.getvalue()
+            if self.cloudpickler_class is None:
+                self.cloudpickler_class = self.subclass_cloudpickler(cloudpickle.Pickler)
+            pickler = self.cloudpickler_class.__new__(self.cloudpickler_class)
+            pickler.registered = dict(copyreg.dispatch_table)
+            pickler.dispatch_table = dict(cloudpickle.Pickler.dispatch_table)  # a ChainMap is slow to search
+            pickler.__init__(file, PROTOCOL)
+        pickler.chunks = chunks
+        return pickler
 
-    def line(self, item: object) -> str:
-        """Returns the line of an item. Messages of the engine show it, so it is readable if possible."""
-        if type(item) is int and item.bit_length() <= 64:
-            return str(item)
-        if type(item) is str and item.isprintable():
-            return f"'{item}'"
-        return to_line(self.dumps(item))
+    def subclass_cloudpickler(self, base: Any) -> type:
+        """Returns the class that pickles results which aren't plain."""
+
+        def reducer_override(pickler: Any, value: object) -> Any:
+            return self.reduce_to_constructor(value) or base.reducer_override(pickler, value)
+
+        return type(
+            "Pickler", (base,), {"persistent_id": self.persistent_id, "reducer_override": reducer_override}
+        )
+
+    def reduce_to_constructor(self, value: Any) -> Any:
+        """Reduces a record or an array of numbers to a call of a Constructor. Returns None for other values.
+
+        The pickle then names no class or function, so the caller can read it safely with the fast unpickler.
+        """
+        kind = type(value)
+        if kind not in self.constructors:
+            self.constructors[kind] = None
+            if (label := self.constructor_label(kind)) is not None:
+                self.labels[id(made := Constructor())] = label
+                self.constructors[kind] = made
+        constructor = self.constructors[kind]
+        if constructor is None or kind in copyreg.dispatch_table:
+            return None
+
+        if self.labels[id(constructor)] is ARRAY_LABEL:
+            is_simple = is_simple_array(value)
+            return (
+                (constructor, (value.dtype.str, value.shape, pickle.PickleBuffer(value)))
+                if is_simple
+                else None
+            )
+        reduced = value.__reduce_ex__(PROTOCOL)
+        if reduced[0] is copyreg.__newobj__ and reduced[1][0] is kind:  # type: ignore[attr-defined]
+            return constructor, reduced[1][1:], *reduced[2:]
+        return reduced
+
+    def constructor_label(self, kind: type) -> bytes | None:
+        """Returns the persistent ID of a type's Constructor. For a record, it is the class's pickle."""
+        if is_array_type(kind):
+            return ARRAY_LABEL
+        is_record = "__dataclass_fields__" in vars(kind) or issubclass(kind, tuple)
+        is_importable = getattr(sys.modules.get(kind.__module__), kind.__qualname__, None) is kind
+        has_name = id(kind) in self.labels or (is_importable and kind.__module__ != "__main__")
+        return self.dumps(kind) if is_record and has_name else None
 
     def item(self, line: str) -> Any:
         """Returns the item of a line."""
@@ -108,20 +221,21 @@ class Codec:
         if line[0] != "g":  # the first letter of every pickle
             return int(line)
         data = binascii.a2b_base64(line)
-        unpickler = Unpickler(io.BytesIO(data))
-        unpickler.shared = self.shared
         try:
-            return unpickler.load()
+            return load(data, self.unpickler_class)
         except Exception as error:
             vars(error)["millrace_pickle"] = data  # the engine looks for the packages that it needs
             raise
 
     def bind(self, function: Callable[[Any], Any], lines: list[str]) -> tuple[Callable[[Any], Any], Any]:
         """Returns what to call for the lines. Unpickling is part of each call, because it can fail."""
-        try:
-            return function, list(map(int, lines))
-        except ValueError:
-            return lambda line: function(self.item(line)), lines
+        if lines[0][0] != "g":
+            try:
+                return function, list(map(int, lines))
+            except ValueError:
+                pass
+        item = self.item
+        return lambda line: function(item(line)), lines
 
     def encode(self, result: object) -> str | bytes:
         """Pickles a result before the next call can change it."""
@@ -145,12 +259,3 @@ class Codec:
 
 class Unwritable(TypeError):
     """A result can't be pickled. The engine knows this name, and repeats no call."""
-
-
-class Unpickler(pickle.Unpickler):
-    """Unpickles an item. A persistent ID is a label in `shared`, or a function and its arguments."""
-
-    shared: Sequence[object]
-
-    def persistent_load(self, pid: Any) -> object:
-        return find(self.shared, pid) if type(pid[0]) is str else pid[0](*pid[1:])

@@ -30,6 +30,8 @@ _RANGE_CHUNK = 4096  # numbers that are formatted at once
 _DISK_CHECK_CHARACTERS = 64 << 20  # check the free disk space after writing this many characters
 _ISLICE_HINT = "map reads all items before it starts: limit endless ones with itertools.islice"
 _PICKLED_SET = re.compile(rb"[\x8f\x91]\x94")  # EMPTY_SET or FROZENSET, and then MEMOIZE
+_ORDINARY_TYPES = {str, int, float, bool, bytes, type(None), tuple, list, dict}  # never a persistent ID
+_MAX_ARRAY_TEMPLATES = 4096
 LONG_LINE = 1 << 20  # if a line has more characters than this, the job raises its limit on a record's size
 
 
@@ -121,13 +123,14 @@ def _read_pairs(
 
 
 def _decode(lines: Iterable[bytes], trusted: bool, shared: Sequence[object]) -> Iterator[Any]:
-    from ._unpickle import loads
+    from ._unpickle import Reader
 
+    loads = Reader(trusted, shared).loads
     for line in lines:
         if not line.endswith(b"\n"):  # the binary has died, which `wait` reports
             break
-        for value in loads(binascii.a2b_base64(line), trusted):
-            yield loads(value, trusted, shared) if type(value) is bytes else value
+        for value in loads(binascii.a2b_base64(line)):
+            yield loads(value) if type(value) is bytes else value
 
 
 class ItemWriter(_codec.Codec):
@@ -136,11 +139,16 @@ class ItemWriter(_codec.Codec):
     Equal items must give the same file in each run, so that a key can continue their job.
     """
 
-    def dumps(self, value: object) -> bytes:
-        data = super().dumps(value)
-        return self.dumps_any(value) if _PICKLED_SET.search(data) else data
+    def __init__(self) -> None:
+        super().__init__()
+        self._array_templates: dict[object, tuple[bytes, bytes]] = {}
+
+    def subclass_cloudpickler(self, base: Any) -> type:
+        return type("Pickler", (base,), {"persistent_id": self.persistent_id})
 
     def persistent_id(self, value: Any) -> object:
+        if type(value) in _ORDINARY_TYPES:
+            return None
         if isinstance(value, (type, FunctionType)):
             if id(value) not in self.labels and _is_user_definition(value):
                 self.share(value)
@@ -149,7 +157,39 @@ class ItemWriter(_codec.Codec):
         elif is_shared_array(value):
             function, arguments = reduce_to_read_only(value)
             return function, *arguments
-        return super().persistent_id(value)
+        return self.labels.get(id(value))
+
+    def line(self, item: object) -> str:
+        """Returns the line of an item. Messages of the engine show it, so it is readable if possible."""
+        kind = type(item)
+        if type(item) is int and item.bit_length() <= 64:
+            return str(item)
+        if type(item) is str and item.isprintable():
+            return f"'{item}'"
+        if kind not in _ORDINARY_TYPES and _codec.is_array_type(kind):
+            return _codec.to_line(self._pickle_array(item))
+
+        is_plain = kind not in self.types_with_objects
+        data = self.dumps(item)
+        if is_plain and kind is not bytes and _PICKLED_SET.search(data):  # only `persistent_id` sorts a set
+            self.types_with_objects.add(kind)
+            data = self.dumps(item)
+        return _codec.to_line(data)
+
+    def _pickle_array(self, array: Any) -> bytes:
+        """Pickles an array. Arrays with the same layout have the same pickle around their content."""
+        if not _codec.is_simple_array(array) or (array.base is not None and is_shared_array(array)):
+            return self.dumps(array)
+        layout = array.dtype, array.shape, array.flags.writeable
+        if template := self._array_templates.get(layout):
+            return b"".join((template[0], array.data, template[1]))
+
+        data, content = self.dumps(array), array.tobytes()
+        start = data.find(content)
+        is_unambiguous = start >= 0 and data.find(content, start + 1) < 0
+        if is_unambiguous and len(self._array_templates) < _MAX_ARRAY_TEMPLATES:
+            self._array_templates[layout] = data[:start], data[start + len(content) :]
+        return data
 
     def encode_item(self, index: int, item: object) -> str:
         """Like `line`, but an error includes the item's index."""

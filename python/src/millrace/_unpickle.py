@@ -7,16 +7,19 @@ doesn't limit the time or the memory that a pickle takes.
 from __future__ import annotations
 
 import enum
+import functools
 import io
 import math
 import pickle
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
-from . import _arguments  # noqa: F401 (the arguments of failed calls name it)
-from ._codec import find
+from . import (
+    _arguments,  # noqa: F401 (the arguments of failed calls name it)
+    _codec,
+)
 
 _LIFECYCLE_METHODS = {"__new__", "__init__", "__post_init__", "__setstate__", "__setattr__", "__del__"}
 _PATHS = {"Path", "PosixPath", "PurePosixPath", "PureWindowsPath"}
@@ -47,22 +50,49 @@ _ALLOWED = {
 
 
 def loads(data: bytes, trusted: bool, shared: Sequence[object] = ()) -> Any:
-    """Returns the value of a pickle, whose persistent IDs are labels in `shared`.
+    """Returns the value of one pickle, as `Reader.loads` does."""
+    return Reader(trusted, shared).loads(data)
 
-    Raises:
-        pickle.UnpicklingError: The pickle isn't trusted, and has a value outside the allow-list.
-    """
-    if trusted and not shared:  # making an Unpickler costs more than reading a small value
-        return pickle.loads(data)
-    if trusted:
-        unpickler = _TrustedUnpickler(io.BytesIO(data))
-        unpickler.shared = shared
-        return unpickler.load()
-    try:
-        return _BuiltinsUnpickler(io.BytesIO(data)).load()
-    except _NeedsAllowList:
-        pass
-    return _AllowListUnpickler(data, shared).load()
+
+class Reader:
+    """Reads the pickles of one job. A persistent ID names a value in `shared` or a constructor."""
+
+    def __init__(self, trusted: bool, shared: Sequence[object]) -> None:
+        self.trusted = trusted
+        self.find_shared = _codec.Codec(shared).find
+        self.is_record_class: Callable[[Any], bool] = functools.lru_cache(256)(_is_record_class)
+        self.find_constructor = functools.lru_cache(256)(self._new_constructor)
+        base = pickle.Unpickler if trusted else _BuiltinsUnpickler
+        self._fast_unpickler = type("Unpickler", (base,), {"persistent_load": self._persistent_load})
+
+    def loads(self, data: bytes) -> Any:
+        """Returns the value of a pickle.
+
+        Raises:
+            pickle.UnpicklingError: The pickle isn't trusted, and has a value outside the allow-list.
+        """
+        if self.trusted:
+            return _codec.load(data, self._fast_unpickler)
+        try:
+            return self._fast_unpickler(io.BytesIO(data)).load()
+        except _NeedsAllowList:
+            pass
+        return _AllowListUnpickler(data, self).load()
+
+    def _persistent_load(self, label: Any) -> object:
+        if type(label) is bytes:
+            return self.find_constructor(label)
+        if not self.trusted:
+            raise _NeedsAllowList
+        return self.find_shared(label)
+
+    def _new_constructor(self, label: bytes) -> _Constructor:
+        if label == _codec.ARRAY_LABEL:
+            return _Constructor(_array_constructor())
+        kind = self.loads(label)
+        if not self.trusted and (isinstance(kind, enum.EnumMeta) or not _is_record_class(kind)):
+            _refuse(f"a constructor for {getattr(kind, '__name__', 'a value')}")
+        return _Constructor(functools.partial(kind.__new__, kind))
 
 
 def _refuse(what: str) -> NoReturn:
@@ -72,11 +102,16 @@ def _refuse(what: str) -> NoReturn:
     )
 
 
-class _TrustedUnpickler(pickle.Unpickler):
-    shared: Sequence[object]
+class _Constructor:
+    """A function that a pickle can call, but can't change with BUILD."""
 
-    def persistent_load(self, label: Any) -> object:
-        return find(self.shared, label)
+    __slots__ = ("__call__",)
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.__call__ = function
+
+    def __setstate__(self, _: object) -> NoReturn:
+        _refuse("attributes for a constructor")
 
 
 class _NeedsAllowList(Exception):
@@ -84,12 +119,14 @@ class _NeedsAllowList(Exception):
 
 
 class _BuiltinsUnpickler(pickle.Unpickler):
-    """Reads pickles of built-in values quickly."""
+    """Quickly reads pickles that have only built-in values and calls of a _Constructor.
+
+    It can't check BUILD, so a pickle must not get hold of anything that BUILD could damage. Built-in values
+    have no attributes to set, and setting those of a record is allowed. numpy accepts an array's state only
+    with a dtype object, which nothing here returns.
+    """
 
     def find_class(self, module: str, name: str) -> NoReturn:
-        raise _NeedsAllowList
-
-    def persistent_load(self, label: Any) -> NoReturn:
         raise _NeedsAllowList
 
 
@@ -98,12 +135,14 @@ class _AllowListUnpickler(pickle._Unpickler):
 
     stack: list[Any]
 
-    def __init__(self, data: bytes, shared: Sequence[object]) -> None:
+    def __init__(self, data: bytes, reader: Reader) -> None:
         super().__init__(io.BytesIO(data))
-        self.shared = shared
+        self.reader = reader
 
     def persistent_load(self, label: Any) -> object:
-        if not _is_record_class(value := find(self.shared, label)):
+        if type(label) is bytes:
+            return self.reader.find_constructor(label)
+        if not self.reader.is_record_class(value := self.reader.find_shared(label)):
             _refuse(getattr(value, "__name__", "a function"))
         return value
 
@@ -128,7 +167,9 @@ class _AllowListUnpickler(pickle._Unpickler):
             self.stack[-1] = _dtype_state(target, state)
         elif numpy and kind is numpy.ndarray:
             _check_array_state(target, state)
-        elif isinstance(target, enum.Enum) or not (_is_record_class(kind) or kind.__module__ == "uuid"):
+        elif isinstance(target, enum.Enum) or not (
+            self.reader.is_record_class(kind) or kind.__module__ == "uuid"
+        ):
             _refuse(f"attributes for a {kind.__name__}")
         pickle._Unpickler.dispatch[pickle.BUILD[0]](self)  # type: ignore[arg-type]
 
@@ -202,6 +243,11 @@ def _safe_array(data: bytes, dtype: Any, shape: Any, order: Any, axes: Any = Non
         _refuse("a malformed array")
     items = numpy.frombuffer(data, dtype)  # it refuses objects
     return items.reshape(shape, order=order) if axes is None else items.reshape(shape).transpose(axes)
+
+
+def _array_constructor() -> Callable[..., Any]:
+    find_dtype = functools.lru_cache(64)(_safe_dtype)
+    return lambda code, shape, data: _safe_array(data, find_dtype(code), shape, "C")
 
 
 def _safe_scalar(dtype: Any, data: bytes) -> Any:

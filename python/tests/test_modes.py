@@ -4,6 +4,7 @@ import math
 import os
 from collections import defaultdict
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
@@ -106,3 +107,75 @@ def test_failed_group_is_not_split():
 
     groups = mill.read(TABLE).with_column("k", "n % 3").groupby("k")
     assert list(groups.map_groups(size, retries=0, max_bad=1)) == [{"size": N / 3}] * 2
+
+
+def many_groups():
+    """Returns 600 groups of 5 rows, which the column `k` numbers. Only every seventh group has a NULL."""
+    rows = [{"k": n % 600, "n": n, "gap": n if n % 7 or n >= 600 else None} for n in range(3000)]
+    return mill.read(pa.Table.from_pylist(rows)).groupby("k")
+
+
+def test_small_groups_share_their_record_batches():
+    firsts = many_groups().map_groups(lambda g: {"k": g["k"][:1]}, columns="k BIGINT")
+    chunks = firsts.map_batches(
+        lambda t: {"rows": [c.num_rows for c in t.to_batches()]}, batch_format="arrow"
+    )
+    sizes = [r["rows"] for r in chunks]
+    assert sum(sizes) == 600 and len(sizes) < 100
+
+
+@pytest.mark.parametrize("batch_format", ["numpy", "pandas", "arrow", "polars"])
+def test_each_group_gets_its_own_rows_and_types(batch_format):
+    pytest.importorskip(batch_format.replace("arrow", "pyarrow"))
+    kept = []
+
+    def describe(group):
+        column = group["n"].to_pylist() if batch_format == "arrow" else list(group["n"])
+        if batch_format == "numpy":
+            assert hasattr(group["gap"], "mask") == (column[0] % 7 == 0)
+            assert all(array.tolist() == [-1] * 5 for array in kept[-3:])
+            group["n"][:] = -1
+            kept.append(group["n"])
+        k = int(column[0])
+        return [None, {"k": [k], "sum": [sum(column)]}, [{"k": k, "sum": float(sum(column))}]][k % 3]
+
+    got = many_groups().map_groups(describe, batch_format=batch_format, retries=0)
+    assert sorted((r["k"], r["sum"]) for r in got) == [(k, 5 * k + 6000) for k in range(600) if k % 3]
+
+
+def test_only_a_group_with_null_can_lose_its_mask(capsys):
+    many_groups().map_groups(lambda g: {"twice": g["gap"] * 2}).count()
+    assert "has no mask" not in capsys.readouterr().err
+    many_groups().map_groups(
+        lambda g: {"gap": np.asarray(g["gap"]) if g["k"][0] == 350 else g["gap"]}
+    ).count()
+    assert "has no mask" in capsys.readouterr().err
+
+
+def test_failures_name_their_own_groups(tmp_path):
+    def first(group):
+        yield {"k": [k := int(group["k"][0])]}
+        if k == 300:
+            os._exit(1)
+        assert k != 400
+        if k == 500:
+            raise mill.BadRecord("no")
+
+    run = many_groups().map_groups(first, retries=0, max_bad=3).write(tmp_path / "k.parquet")
+    assert sorted(r["k"] for r in mill.read(tmp_path / "k.parquet")) == sorted(
+        {*range(600)} - {300, 400, 500}
+    )
+    assert sorted(int(bad.input["k"][0]) for bad in run.bad) == [300, 400, 500]
+
+
+def test_a_column_keeps_the_order_of_mixed_values():
+    reused = []
+
+    def value(n):
+        reused[:] = [n]
+        return reused if n % 1000 == 999 else [n, None, "é\n", str(n), n / 2, n > 9, b"x"][n // 2 % 7]
+
+    data = mill.range(9000).with_column("x", value, inputs="id").map(lambda r: {"x": repr(r["x"])})
+    assert [r["x"] for r in data] == [repr(value(n)) for n in range(9000)]
+    kept = mill.range(9000).filter(value, inputs="id")
+    assert [r["id"] for r in kept] == [n for n in range(9000) if value(n)]

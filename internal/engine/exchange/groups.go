@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"slices"
+	"sort"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -112,11 +113,25 @@ func (g *groupBuffer) releaseBatches() {
 	g.rowCount = 0
 }
 
-// FirstGroupRows takes a batch that GroupSortedRows has written, and returns the rows of its first group. The caller
-// releases the result.
-func FirstGroupRows(batch arrow.RecordBatch) arrow.RecordBatch {
+// GroupRows takes a batch that GroupSortedRows has written, and returns the rows of its groups. The batch must not be
+// empty. The caller releases the result.
+func GroupRows(batch arrow.RecordBatch) arrow.RecordBatch {
 	groups := batch.Column(0).(*array.LargeList)
 	all := array.RecordFromStructArray(groups.ListValues().(*array.Struct), nil)
 	defer all.Release()
-	return all.NewSlice(groups.ValueOffsets(0))
+	from, _ := groups.ValueOffsets(0)
+	_, to := groups.ValueOffsets(groups.Len() - 1)
+	return all.NewSlice(from, to)
+}
+
+// CountGroupsWithin takes a batch that GroupSortedRows has written, and estimates how many groups fit into maxBytes,
+// starting at the given one. The result is at least 1.
+func CountGroupsWithin(batch arrow.RecordBatch, first, maxBytes int) int {
+	groups := batch.Column(0).(*array.LargeList)
+	rowBytes := int64(groups.ListValues().Data().SizeInBytes())/int64(max(groups.ListValues().Len(), 1)) + 1
+	start, _ := groups.ValueOffsets(first)
+	return max(1, sort.Search(groups.Len()-first, func(i int) bool {
+		_, end := groups.ValueOffsets(first + i)
+		return (end-start)*rowBytes > int64(maxBytes)
+	}))
 }

@@ -38,3 +38,26 @@ class TableResults(Results):
 
     row_iterable_types = ()
     add_returned = add = Results.add_tables
+
+
+class Grouped(Serial):
+    """Calls the function for each group; call_groups.go has the other half. It treats groups as records, so that the
+    cursor identifies the group of a slow or crashed call.
+
+    A record of a C frame is a bytes object with the message that a T frame would have for that group. The results of
+    each call end with None."""
+
+    def __init__(self, wire: Wire, settings: dict) -> None:
+        super().__init__(wire, settings)
+        self.with_batch, self.function = self.function, self.call
+
+    def call(self, group: object) -> tuple:
+        """Returns the result in a tuple, which call_each passes to add_returned whatever the result's type."""
+        return (self.with_batch(read_table(io.BytesIO(group)) if type(group) is bytes else group),)
+
+    def call_each(self, groups: list, results: Results) -> tuple:
+        return super().call_each(groups, TableResults(self.wire, results.request))
+
+    def add_returned(self, result: tuple, results: Results) -> None:
+        super().add_returned(result[0], results)
+        results.pickler.dump(None)

@@ -56,14 +56,29 @@ func (b *recordBlock) summarizeRecord(i int) *processor.BadRecord {
 	return format.NewBadRecord(file, offset, format.FormatRowAsJSON(rest, 0), "")
 }
 
-// maskedColumnNames returns the names of the columns that a batch function receives as masked numpy arrays. These are
-// the integer and boolean columns that contain NULLs. The array holds a masked 0 for each NULL.
-func (b *recordBlock) maskedColumnNames(end int) (names []string) {
+// maskedColumnsPerCall returns the maskedColumnNames of each call for the block's unfinished records up to end. It
+// returns nil if no call has any.
+func (b *recordBlock) maskedColumnsPerCall(end int) (calls [][]string) {
 	arg, ok := b.recordList.(*batchArgument)
 	if !ok || arg.function.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY {
 		return nil
 	}
-	batches := arg.sliceArguments(b.firstUnfinished, end)
+	switch all := arg.maskedColumnNames(b.firstUnfinished, end); {
+	case all == nil:
+		return nil
+	case arg.function.callsOncePerRequest():
+		return [][]string{all}
+	}
+	for i := b.firstUnfinished; i < end; i++ {
+		calls = append(calls, arg.maskedColumnNames(i, i+1))
+	}
+	return calls
+}
+
+// maskedColumnNames returns the names of the columns that a batch function receives as masked numpy arrays. These are
+// the integer and boolean columns that contain NULLs. The array holds a masked 0 for each NULL.
+func (arg *batchArgument) maskedColumnNames(from, end int) (names []string) {
+	batches := arg.sliceArguments(from, end)
 	defer releaseBatches(batches)
 	for _, batch := range batches {
 		for i, column := range batch.Columns() {
@@ -223,7 +238,7 @@ func (p *pickledRecords) release() {
 	}
 }
 
-// batchArgument holds the records for one call of a function that takes batches.
+// batchArgument holds the records for one call of a function that takes batches, or the groups for several calls.
 type batchArgument struct {
 	function *functionStep
 	attempt  *processor.Attempt
@@ -242,14 +257,23 @@ type rowSpan struct {
 func (arg *batchArgument) len() int                      { return arg.rowCount }
 func (arg *batchArgument) inputByteCount(_, _ int) int64 { return 0 }
 
-// writeRequest writes an empty frameCallWithBatch, and then the records in the function's batch format.
+// writeRequest writes an empty frameCallWithBatch, and then the argument. A single group is also sent in this way,
+// because it may be too large to copy into a frame.
 func (arg *batchArgument) writeRequest(to io.Writer, request uint32, from, end int, _ pickle) error {
 	if arg.function.deployed != nil {
 		return arg.writeRecordsRequest(to, request, from, end)
 	}
+	if arg.function.takesGroups() && end-from > 1 {
+		return arg.writeGroupsRequest(to, request, from, end)
+	}
 	if err := writeFrame(to, frameCallWithBatch, request); err != nil {
 		return err
 	}
+	return arg.writeArgument(to, request, from, end)
+}
+
+// writeArgument writes the records [from, end) in the function's batch format.
+func (arg *batchArgument) writeArgument(to io.Writer, request uint32, from, end int) error {
 	batchFormat := jobspec.EnumShortName(arg.function.options.GetFormat())
 	if !slices.Contains([]string{"numpy", "pandas", "polars"}, batchFormat) {
 		return arg.writeArrowStream(to, from, end)

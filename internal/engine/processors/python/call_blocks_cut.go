@@ -21,7 +21,7 @@ import (
 
 // This file cuts a batch's input into blocks (see call_blocks.go). A goroutine reads and converts the input one block
 // ahead of the calls, so that Python doesn't wait for it. For a per-record function, a block is limited by its number
-// of records and bytes. For a batch function, a block is the argument of one call.
+// of records and bytes. For a batch function, a block is the argument of one call, or several small groups.
 
 const (
 	// For a per-record function, a block ends when it has maxBlockRecords records or defaultBlockBytes bytes.
@@ -269,7 +269,7 @@ func (c *blockCutter) cutRows(rows format.PositionedBatch) error {
 	return nil
 }
 
-// cutForBatchFunction cuts the input into blocks for a batch function, one block for each call.
+// cutForBatchFunction cuts the input into blocks for a batch function, one block for each call or for several groups.
 func (c *blockCutter) cutForBatchFunction() error {
 	size := cmp.Or(int(jobspec.RecordsPerCall(c.options)), math.MaxInt)
 	arg := &batchArgument{function: c.functionStep, attempt: c.attempt, input: c.in}
@@ -283,6 +283,9 @@ func (c *blockCutter) cutForBatchFunction() error {
 
 		// A record batch may complete one argument, and continue into further ones.
 		for from := 0; from < int(rows.NumRows()); {
+			if c.takesGroups() {
+				size = c.groupsPerBlock(rows, from)
+			}
 			span := rowSpan{rows, from, min(int(rows.NumRows())-from, size-arg.rowCount)}
 			c.assignBadLinesToBlock(span, arg.rowCount)
 			rows.Retain()

@@ -22,13 +22,17 @@ import (
 // filterResultColumn is the column with the results of a filter.
 var filterResultColumn = &workpb.Column{Name: "__keep", Type: "BOOLEAN"}
 
+// resultColumnName returns the name under which modes.py returns the results, or "" if they are whole records.
+func (f *functionStep) resultColumnName() string {
+	if f.options.GetFilter() {
+		return filterResultColumn.GetName()
+	}
+	return f.options.GetColumn()
+}
+
 // appendModeSettings appends the settings that modes.py and splits.py read.
 func (f *functionStep) appendModeSettings(dict pickle) pickle {
-	column := f.options.GetColumn()
-	if f.options.GetFilter() {
-		column = filterResultColumn.GetName()
-	}
-	dict = dict.appendString("column").appendString(column)
+	dict = dict.appendString("column").appendString(f.resultColumnName())
 	dict = dict.appendString("filter").appendBool(f.options.GetFilter())
 	dict = append(dict.appendString("inputs"), opEmptyList)
 	for _, name := range f.options.GetInputs() {
@@ -69,8 +73,8 @@ func (arg *batchArgument) sliceArguments(from, end int) (batches []arrow.RecordB
 	all := arg.sliceRecords(from, end)
 	defer releaseBatches(all)
 	for _, batch := range all {
-		if len(arg.function.options.GetGroupBy()) > 0 {
-			batch = exchange.FirstGroupRows(batch)
+		if arg.function.takesGroups() {
+			batch = exchange.GroupRows(batch)
 			defer batch.Release()
 		}
 		batches = append(batches, selectInputColumns(batch, arg.function.options.GetInputs()))
@@ -79,10 +83,10 @@ func (arg *batchArgument) sliceArguments(from, end int) (batches []arrow.RecordB
 }
 
 func (arg *batchArgument) recordSchema() *arrow.Schema {
-	if len(arg.function.options.GetGroupBy()) == 0 || arg.rowCount == 0 {
+	if !arg.function.takesGroups() || arg.rowCount == 0 {
 		return arg.schema
 	}
-	rows := exchange.FirstGroupRows(arg.spans[0])
+	rows := exchange.GroupRows(arg.spans[0])
 	defer rows.Release()
 	return rows.Schema()
 }

@@ -40,7 +40,7 @@ func (m *slowRequestMonitor) releaseBlockedRecords(session *callSession, b *reco
 		return
 	// For a batch function, release none of this block's records. If the call fails, it is retried in halves,
 	// which cover the whole block.
-	case session.options.GetBatches():
+	case session.callsOncePerRequest():
 		last = b.len() - 1
 	// Release nothing. A crash lost the results of records beyond this request, and this batch must repeat their
 	// calls.

@@ -19,7 +19,7 @@ const exclusiveCallWeight = math.MaxInt32
 func (s *callSession) classifyCall(recordCount, retry int) callRole {
 	policy := s.attempt.Calls.Policy()
 	isFinalRetry := retry > 0 && retry >= policy.MaxRetries
-	hasSeveralRecords := recordCount > 1 && s.options.GetBatches() // in one call, not merely in one request
+	hasSeveralRecords := recordCount > 1 && s.callsOncePerRequest()
 
 	switch {
 	case policy.IsRetryOnOtherHost, isFinalRetry:

@@ -186,14 +186,14 @@ func (s *callSession) acceptSuccessfulCalls(resp *callResponse, b *recordBlock, 
 	sent := end - b.firstUnfinished
 	s.pendingResults = &resp.results
 	resp.results.argumentSchema = b.recordSchema()
-	resp.results.maskedColumns = b.maskedColumnNames(end)
+	resp.results.maskedColumns = b.maskedColumnsPerCall(end)
 	s.adjustRequestSize(sent, resp.succeededCalls)
 
 	// The count comes from a process that runs the user's code, so limit it to what is possible.
 	switch {
 	case resp.failure != nil:
 		finished = max(0, min(resp.succeededCalls, sent-1)) // the failed record is not finished
-	case s.options.GetBatches():
+	case s.callsOncePerRequest():
 		finished = sent // one call covers all records
 	default:
 		finished = min(resp.succeededCalls, sent)
@@ -265,7 +265,7 @@ func (s *callSession) recordSuccessfulCalls(b *recordBlock, n int, took time.Dur
 	case s.retryingItem != nil:
 		s.retryingItem.RecordCall(took, "").MarkSucceeded()
 	case took < processor.MinTrackedCallDuration || n == 0: // not worth reporting
-	case n == 1 || !s.options.GetBatches():
+	case n == 1 || !s.callsOncePerRequest():
 		record := &processor.BadRecord{}
 		// Describe a file by its name only, because its content is large.
 		record.File, _ = b.recordPosition(b.firstUnfinished + n - 1)
@@ -409,7 +409,7 @@ func (s *callSession) formatCurrentRecord(b *recordBlock, end int) string {
 	switch {
 	case n == 0:
 		return ""
-	case n > 1 && s.options.GetBatches():
+	case n > 1 && s.callsOncePerRequest():
 		return fmt.Sprintf("%d records%s", n, format.FormatPosition(b.recordPosition(b.firstUnfinished)))
 	}
 	record := b.summarizeRecord(b.firstUnfinished + s.process.currentRecordIndex(n))

@@ -49,7 +49,7 @@ type callSession struct {
 	declaredSchema       *declaredSchema // nil unless the stage declares its columns
 	// argumentSchema is the schema of the records whose results are being written. It is nil for lines.
 	argumentSchema      *arrow.Schema
-	maskedColumns       []string // the input columns passed as masked numpy arrays
+	maskedColumns       [][]string // see resultBuffer; the first entry is for the call whose results are being written
 	notes               noteDeduplicator
 	pendingResults      *resultBuffer          // results of finished calls that are not passed on yet
 	merger              *resultMerger          // the output for the options `filter` and `column`; otherwise nil
@@ -136,7 +136,7 @@ func (s *callSession) callForNextRecords(b *recordBlock) error {
 	switch {
 	case s.attempt.Calls.Policy().ResumeAtRetry > 0:
 		return s.runPostponedRetry(b)
-	case s.options.GetBatches():
+	case s.callsOncePerRequest():
 		return s.callWithBisection(b, b.len())
 	case s.sharesProcess, s.attempt.WaitForRateLimit != nil, s.attempt.Calls.ShouldEndBatch():
 		// Send a single record, because each call must be admitted separately, or may be the batch's last.

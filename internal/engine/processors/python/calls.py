@@ -127,9 +127,12 @@ class Results:
         if self.pickled.tell():
             self.wire.send(b"R", self.request, self.pickled.getvalue())
             self.sent += self.pickled.tell()
-            self.pickled.seek(0)
-            self.pickled.truncate()
+            self.clear()
         return self.sent
+
+    def clear(self) -> None:
+        self.pickled.seek(0)
+        self.pickled.truncate()
 
 
 class CodecResults(Results):
@@ -178,7 +181,7 @@ async def await_results(pending, results):
     result = await pending if hasattr(pending, "__await__") else pending
     if not hasattr(result, "__aiter__"):
         results.add_returned(result)
-    elif CodecResults.codec:
+    elif isinstance(results, CodecResults):
         from copy import deepcopy  # the function may change a value after it has yielded it
         results.add_returned([deepcopy(row) async for row in result])
     else:

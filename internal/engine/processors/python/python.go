@@ -117,10 +117,15 @@ func InterpreterCommand(step *workpb.PythonStep) *workpb.CommandStep {
 // New returns the step that calls a Python function. The step's processes run in the given sandbox, which may be nil.
 func New(step *workpb.PythonStep, sb *sandbox.Isolator) processor.Step {
 	start := "main(Serial)"
-	if jobspec.CallsShareProcess(step) {
+	switch o := step.GetOptions(); {
+	case jobspec.CallsShareProcess(step):
 		start = "main(Shared)"
-	} else if jobspec.HasKeyedState(step.GetOptions()) {
+	case jobspec.HasKeyedState(o):
 		start = "main(Stateful)"
+	case len(o.GetGroupBy()) > 0:
+		start = "main(Grouped)"
+	case jobspec.PassesRecordsThrough(o) && !o.GetBatches():
+		start = "main(Columnar)"
 	}
 	return newFunctionStep(step, start, sb)
 }

@@ -31,7 +31,7 @@ import (
 // Inferred types can differ between record batches. UnifySchemas (results_unify.go) reconciles them in a later step.
 
 const (
-	// maxResultBatchRows is the maximum number of per-record results in one record batch. That many values fit into the
+	// maxResultBatchRows is the number of per-record results at which a record batch ends. That many values fit into the
 	// CPU's cache.
 	maxResultBatchRows = 2048
 	// maxResultNotes is the maximum number of notes that a step reports about its results.
@@ -104,8 +104,19 @@ func (s *callSession) writeResults(pickles []byte) error {
 		scratch.resetArena()
 		return s.writeDictResults(rows)
 	}
+	flushIfFull := func() error {
+		if len(scratch.rows) < maxResultBatchRows {
+			return nil
+		}
+		return flush()
+	}
 
 	err := scratch.forEachValue(pickles, func(v *pyValue) error {
+		if s.takesGroups() && v.kind == kindNone { // the end of a group's results
+			s.maskedColumns = s.maskedColumns[min(1, len(s.maskedColumns)):]
+			return flush()
+		}
+
 		// From a function that may return tables, anything but a dict is a table.
 		if (s.returnsTables() || s.options.GetSplits()) && v.kind != kindDict {
 			if scratch.hasUnpairedSurrogate {
@@ -115,6 +126,16 @@ func (s *callSession) writeResults(pickles []byte) error {
 				return err
 			}
 			return s.writeTableResult(v)
+		}
+
+		// A list has the values of consecutive calls that each set a column; see ColumnResults in modes.py.
+		if s.merger != nil && v.kind == kindList {
+			name := strValue(s.resultColumnName())
+			for _, item := range v.items {
+				scratch.itemArena = append(scratch.itemArena, name, item)
+				scratch.rows = append(scratch.rows, pyValue{kind: kindDict, items: scratch.itemArena[len(scratch.itemArena)-2:]})
+			}
+			return flushIfFull()
 		}
 
 		mayBecomeFilter := s.merger == nil && s.deployed == nil
@@ -136,10 +157,7 @@ func (s *callSession) writeResults(pickles []byte) error {
 			s.notes.reportOnce(s.attempt, note.ListOfRecords, "function", s.functionName)
 		}
 		scratch.rows = append(scratch.rows, *v)
-		if len(scratch.rows) == maxResultBatchRows {
-			return flush()
-		}
-		return nil
+		return flushIfFull()
 	})
 	if err != nil {
 		return err
@@ -278,6 +296,10 @@ func (s *callSession) warnNumpyLosses(result []resultColumn) {
 	if s.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY || s.argumentSchema == nil {
 		return
 	}
+	var masked []string
+	if len(s.maskedColumns) > 0 {
+		masked = s.maskedColumns[0]
+	}
 	for _, c := range result {
 		if len(c.values) != 1 || c.values[0].kind != kindNumpyColumn {
 			continue
@@ -285,7 +307,7 @@ func (s *callSession) warnNumpyLosses(result []resultColumn) {
 
 		v := c.values[0]
 		isNew := !s.argumentSchema.HasField(c.Name)
-		mayNeedMask := isNew && len(s.maskedColumns) > 0 || slices.Contains(s.maskedColumns, c.Name)
+		mayNeedMask := isNew && len(masked) > 0 || slices.Contains(masked, c.Name)
 		mayNeedZone := isNew && s.declaredSchema == nil && slices.ContainsFunc(s.argumentSchema.Fields(), hasTimeZone)
 		switch {
 		case v.elementKind() == kindNaiveDatetime && mayNeedZone:

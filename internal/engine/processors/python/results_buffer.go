@@ -33,7 +33,11 @@ func (s *callSession) flushResults() error {
 	defer results.close()
 	s.argumentSchema = results.argumentSchema
 	s.maskedColumns = results.maskedColumns
-	if err := results.forEachValidChunk(s.writeResults); err != nil {
+	write := s.writeResults
+	if s.takesGroups() {
+		write = s.writeGroupResults
+	}
+	if err := results.forEachValidChunk(write); err != nil {
 		return err
 	}
 	if s.merger != nil && len(s.merger.queuedRecords) > 0 {
@@ -81,7 +85,7 @@ type resultBuffer struct {
 	tempDir           func() (string, error)
 	reportSpilled     func(bytes int64) // see Attempt.ReportSpilledOutput
 	argumentSchema    *arrow.Schema     // the schema of the request's records; nil for lines
-	maskedColumns     []string          // the input columns passed as masked numpy arrays
+	maskedColumns     [][]string        // for each call, the input columns passed as masked numpy arrays; nil if there are none
 	inMemoryChunks    [][]byte
 	spillFile         *os.File
 	spilledChunkSizes []int // the size of each chunk in the file

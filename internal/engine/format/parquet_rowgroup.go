@@ -34,7 +34,7 @@ func (g *encodedRowGroup) release() {
 }
 
 // rowGroupEncoder encodes the row groups of one schema. It is safe for concurrent use. Package pages writes each
-// column whose type it supports, and Arrow's writer the others.
+// column that it supports, and Arrow's writer the others.
 type rowGroupEncoder struct {
 	schema          *arrow.Schema
 	codec           compress.Compression
@@ -92,7 +92,7 @@ func (e *rowGroupEncoder) encode(batches []arrow.RecordBatch) (*encodedRowGroup,
 
 	for k, field := range e.schema.Fields() {
 		var err error
-		if column := table.Column(k).Data(); pages.SupportsType(field.Type) {
+		if column := table.Column(k).Data(); pages.SupportsColumn(column) {
 			options := pages.Options{Codec: e.codec, TryDictionary: shouldTryDictionary(column)}
 			err = pages.WriteColumnChunk(file, column, group.NextColumnChunk(), options)
 		} else {

@@ -267,13 +267,7 @@ func castToVariableLists(ctx context.Context, c array.ListLike, to *arrow.ListTy
 	}
 	defer values.Release()
 
-	kept := []arrow.Array{array.NewSlice(values, 0, 0)}
-	defer func() {
-		for _, part := range kept {
-			part.Release()
-		}
-	}()
-
+	kept := []elementRange{{}}
 	valid := make([]byte, bitutil.BytesForBits(int64(c.Len())))
 	ends := make([]int32, c.Len()+1)
 	for i := range c.Len() {
@@ -283,11 +277,15 @@ func castToVariableLists(ctx context.Context, c array.ListLike, to *arrow.ListTy
 		}
 		bitutil.SetBit(valid, i)
 		from, to := c.ValueOffsets(i)
-		kept = append(kept, array.NewSlice(values, from, to))
+		if last := &kept[len(kept)-1]; last.to == from {
+			last.to = to
+		} else {
+			kept = append(kept, elementRange{from, to})
+		}
 		ends[i+1] += int32(to - from)
 	}
 
-	all, err := array.Concatenate(kept, memory.DefaultAllocator)
+	all, err := concatenateRanges(values, kept)
 	if err != nil {
 		return nil, err
 	}
@@ -296,6 +294,23 @@ func castToVariableLists(ctx context.Context, c array.ListLike, to *arrow.ListTy
 	data := array.NewData(to, c.Len(), buffers, []arrow.ArrayData{all.Data()}, c.NullN(), 0)
 	defer data.Release()
 	return array.MakeFromData(data), nil
+}
+
+// elementRange is the elements [from, to) of an array.
+type elementRange struct{ from, to int64 }
+
+// concatenateRanges returns an array without an offset that has some ranges of values. The caller releases it.
+func concatenateRanges(values arrow.Array, ranges []elementRange) (arrow.Array, error) {
+	if len(ranges) == 1 && ranges[0] == (elementRange{0, int64(values.Len())}) && values.Data().Offset() == 0 {
+		values.Retain()
+		return values, nil
+	}
+	parts := make([]arrow.Array, len(ranges))
+	for i, r := range ranges {
+		parts[i] = array.NewSlice(values, r.from, r.to)
+		defer parts[i].Release()
+	}
+	return array.Concatenate(parts, memory.DefaultAllocator)
 }
 
 // castChildren casts the children of lists, maps and structs.

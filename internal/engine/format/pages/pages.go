@@ -1,5 +1,6 @@
-// Package pages encodes one flat column of a Parquet row group, straight from Arrow's buffers. It writes the pages and
-// computes the statistics. The caller decides the schema and the row groups, and arrow-go writes the footer.
+// Package pages encodes one column of a Parquet row group, straight from Arrow's buffers. The column is flat, or has
+// dense lists of numbers (see lists.go). The package writes the pages and computes the statistics. The caller decides the
+// schema and the row groups, and arrow-go writes the footer.
 //
 // A column chunk is an optional dictionary page, followed by data pages of version 1. A data page has the definition
 // levels, unless the column is required, and then the values that are not NULL: plain, or as indices into the
@@ -38,14 +39,19 @@ type Options struct {
 	TryDictionary bool
 }
 
-// SupportsType reports whether WriteColumnChunk can write a column of the given type. Decimals must be stored as
+// SupportsType reports whether WriteColumnChunk can write every column of the given type. Decimals must be stored as
 // integers.
 func SupportsType(t arrow.DataType) bool {
 	return isText(t) || int64CopierFor(t) != nil
 }
 
+// SupportsColumn reports whether WriteColumnChunk can write a column. For lists, that depends on the values.
+func SupportsColumn(column *arrow.Chunked) bool {
+	return SupportsType(column.DataType()) || isDenseList(column)
+}
+
 // WriteColumnChunk appends a column's pages to a file, and completes the chunk's metadata. The column must have at
-// least one row, and a type that SupportsType accepts. It fails if a required column has a NULL, or if a value is too
+// least one row, and SupportsColumn must accept it. It fails if a required column has a NULL, or if a value is too
 // large for a page.
 func WriteColumnChunk(file *bytes.Buffer, column *arrow.Chunked, chunk *metadata.ColumnChunkMetaDataBuilder, o Options) error {
 	required := chunk.Descr().MaxDefinitionLevel() == 0
@@ -61,13 +67,19 @@ func WriteColumnChunk(file *bytes.Buffer, column *arrow.Chunked, chunk *metadata
 		rowCount: column.Len(), nullCount: column.NullN(), isRequired: required,
 	}
 
+	if list, ok := column.DataType().(arrow.ListLikeType); ok {
+		if list.Elem().(arrow.FixedWidthDataType).BitWidth() == 32 {
+			return writeLists(w, column, &w.narrowNumbers)
+		}
+		return writeLists(w, column, &w.numbers)
+	}
 	if isText(column.DataType()) {
 		w.texts = appendTexts(w.texts[:0], column)
 		defer clear(w.texts) // the pool must not keep the column's memory alive
 		return writeValues(w, byteArrayCodec{}, w.texts)
 	}
 	w.numbers = appendNumbers(w.numbers[:0], column)
-	codec := fixedWidthCodec{physicalType: chunk.Descr().PhysicalType(), isUint64: column.DataType().ID() == arrow.UINT64}
+	codec := fixedWidthCodec[int64]{physicalType: chunk.Descr().PhysicalType(), isUint64: column.DataType().ID() == arrow.UINT64}
 	return writeValues(w, codec, w.numbers)
 }
 
@@ -85,7 +97,9 @@ type valueCodec[T comparable] interface {
 // scratchBuffers is the memory that one column after another reuses.
 type scratchBuffers struct {
 	definitionLevels    []uint16 // for each row, 0 if it is NULL and otherwise 1; empty if no row is NULL
+	repetitionLevels    []uint16 // for each list element of a page
 	numbers             []int64
+	narrowNumbers       []int32
 	texts               []string
 	dictionaryIndices   []uint16
 	dictionaryHashTable [1 << hashTableBits]uint16 // see buildDictionary
@@ -103,6 +117,7 @@ type columnChunkWriter struct {
 	chunkMetadata       *metadata.ColumnChunkMetaDataBuilder
 	rowCount, nullCount int
 	isRequired          bool
+	listOffsets         []int // where each row's list begins among the values, and where the last one ends; nil for a flat column
 
 	chunkInfo     metadata.ChunkMetaInfo
 	encodingStats metadata.EncodingStats // the number of pages of each encoding
@@ -137,7 +152,7 @@ func writeValues[T comparable](w *columnChunkWriter, codec valueCodec[T], values
 	if w.err != nil {
 		return w.err
 	}
-	w.chunkInfo.NumValues = int64(w.rowCount)
+	w.chunkInfo.NumValues = int64(len(values) + w.nullCount)
 	w.chunkInfo.IndexPageOffset = -1 // there is none
 	return w.chunkMetadata.Finish(w.chunkInfo, len(entries) > 0, false, w.encodingStats)
 }
@@ -180,37 +195,44 @@ func (w *columnChunkWriter) writeDataPages(encoding parquet.Encoding, size int, 
 	firstValue := 0
 	for row := 0; row < w.rowCount; row += pageRows {
 		rows := min(pageRows, w.rowCount-row)
-		valueCount := w.startDataPage(row, rows)
+		valueCount, levelCount := w.startDataPage(row, rows)
 		w.page = appendValues(w.page, firstValue, firstValue+valueCount)
-		w.writePage(dataPageHeader, rows, int(encoding), int(parquet.Encodings.RLE), int(parquet.Encodings.RLE))
+		w.writePage(dataPageHeader, levelCount, int(encoding), int(parquet.Encodings.RLE), int(parquet.Encodings.RLE))
 		w.encodingStats.DataEncodingStats[encoding]++
 		firstValue += valueCount
 	}
 }
 
-// startDataPage begins a data page with the definition levels of a range of rows. It returns the number of these rows
-// that are not NULL.
-func (w *columnChunkWriter) startDataPage(first, rows int) (values int) {
+// startDataPage begins a data page with the levels of a range of rows. It returns the number of their values, without
+// and with NULLs.
+func (w *columnChunkWriter) startDataPage(first, rows int) (values, withNulls int) {
 	w.page = w.page[:0]
-	if w.isRequired {
-		return rows
+	switch {
+	case w.listOffsets != nil:
+		elements := w.startListPage(first, rows)
+		return elements, elements
+	case w.isRequired:
+		return rows, rows
+	case w.nullCount == 0:
+		w.page = appendLevels(w.page, func(page []byte) []byte { return appendRLERun(page, 1, rows, 1) })
+		return rows, rows
 	}
 
-	// The levels are preceded by their size, which is filled in below.
-	const sizeBytes = 4
-	w.page = append(w.page, make([]byte, sizeBytes)...)
-	if w.nullCount == 0 {
-		values = rows
-		w.page = appendRLERun(w.page, 1, rows, 1)
-	} else {
-		levels := w.definitionLevels[first : first+rows]
-		for _, level := range levels {
-			values += int(level)
-		}
-		w.page = appendRLEHybrid(w.page, levels, 1)
+	levels := w.definitionLevels[first : first+rows]
+	for _, level := range levels {
+		values += int(level)
 	}
-	binary.LittleEndian.PutUint32(w.page, uint32(len(w.page)-sizeBytes))
-	return values
+	w.page = appendLevels(w.page, func(page []byte) []byte { return appendRLEHybrid(page, levels, 1) })
+	return values, rows
+}
+
+// appendLevels appends the size of some encoded levels, and then those levels.
+func appendLevels(page []byte, appendEncoded func(page []byte) []byte) []byte {
+	const sizeBytes = 4
+	start := len(page)
+	page = appendEncoded(append(page, make([]byte, sizeBytes)...))
+	binary.LittleEndian.PutUint32(page[start:], uint32(len(page)-start-sizeBytes))
+	return page
 }
 
 // pageHeaderKind describes one case of the struct PageHeader in parquet.thrift.

@@ -220,7 +220,7 @@ func read[T any](t *testing.T, r interface {
 }, column arrow.Array,
 ) []T {
 	values := make([]T, column.Len())
-	_, n, err := r.ReadBatch(int64(len(values)), values, make([]int16, len(values)), nil)
+	_, n, err := r.ReadBatch(int64(len(values)), values, make([]int16, len(values)), make([]int16, len(values)))
 	if err != nil || n != column.Len()-column.NullN() {
 		t.Fatalf("%d values: %v", n, err)
 	}

@@ -15,28 +15,29 @@ var (
 	numberHashSeed = maphash.String(textHashSeed, "numbers")
 )
 
-// fixedWidthCodec is the valueCodec for all types of a fixed size, whose values an int64Copier has converted to int64.
-type fixedWidthCodec struct {
+// fixedWidthCodec is the valueCodec for all types of a fixed size. An int64Copier has converted the values to int64,
+// except for the elements of lists, which keep their size.
+type fixedWidthCodec[T int32 | int64] struct {
 	physicalType parquet.Type
 	isUint64     bool // the values are the bits of uint64
 }
 
 // hash multiplies the seeded value, and folds the 128-bit product so that every input bit affects the high bits, which
 // select the slot in the hash table.
-func (fixedWidthCodec) hash(value int64) uint64 {
+func (fixedWidthCodec[T]) hash(value T) uint64 {
 	const goldenRatio = 0x9e3779b97f4a7c15
 	high, low := bits.Mul64(uint64(value)^numberHashSeed, goldenRatio)
 	return (high ^ low) * goldenRatio
 }
 
-func (c fixedWidthCodec) plainSizeBytes(values []int64) int {
+func (c fixedWidthCodec[T]) plainSizeBytes(values []T) int {
 	if c.physicalType == parquet.Types.Boolean {
 		return (len(values) + 7) / 8
 	}
 	return len(values) * c.physicalType.ByteSize()
 }
 
-func (c fixedWidthCodec) appendPlain(page []byte, values []int64) []byte {
+func (c fixedWidthCodec[T]) appendPlain(page []byte, values []T) []byte {
 	page, added := extendSlice(page, c.plainSizeBytes(values))
 	switch c.physicalType {
 	case parquet.Types.Boolean:
@@ -56,8 +57,8 @@ func (c fixedWidthCodec) appendPlain(page []byte, values []int64) []byte {
 	return page
 }
 
-func (c fixedWidthCodec) minMax(values []int64) (low, high []byte, ordered bool) {
-	var bounds [2]int64
+func (c fixedWidthCodec[T]) minMax(values []T) (low, high []byte, ordered bool) {
+	var bounds [2]T
 	switch {
 	case c.physicalType == parquet.Types.Float, c.physicalType == parquet.Types.Double:
 		bounds, ordered = floatMinMax(values, 8*c.physicalType.ByteSize())
@@ -69,30 +70,30 @@ func (c fixedWidthCodec) minMax(values []int64) (low, high []byte, ordered bool)
 	return c.appendPlain(nil, bounds[:1]), c.appendPlain(nil, bounds[1:]), ordered
 }
 
-// integerMinMax returns the minimum and the maximum, in the order of T.
-func integerMinMax[T int64 | uint64](values []int64) [2]int64 {
-	low := T(values[0])
+// integerMinMax returns the minimum and the maximum, in the order of the type O.
+func integerMinMax[O int64 | uint64, T int32 | int64](values []T) [2]T {
+	low := O(values[0])
 	high := low
 	for _, value := range values {
-		low = min(low, T(value))
-		high = max(high, T(value))
+		low = min(low, O(value))
+		high = max(high, O(value))
 	}
-	return [2]int64{int64(low), int64(high)}
+	return [2]T{T(low), T(high)}
 }
 
 // floatMinMax is like integerMinMax, for floating-point numbers of 32 or 64 bits. It returns false if one is NaN.
-func floatMinMax(values []int64, bitWidth int) (_ [2]int64, ordered bool) {
-	decode := func(value int64) float64 {
+func floatMinMax[T int32 | int64](values []T, bitWidth int) (_ [2]T, ordered bool) {
+	decode := func(value T) float64 {
 		if bitWidth == 32 {
 			return float64(math.Float32frombits(uint32(value)))
 		}
 		return math.Float64frombits(uint64(value))
 	}
-	encode := func(f float64) int64 {
+	encode := func(f float64) T {
 		if bitWidth == 32 {
-			return int64(math.Float32bits(float32(f)))
+			return T(math.Float32bits(float32(f)))
 		}
-		return int64(math.Float64bits(f))
+		return T(math.Float64bits(f))
 	}
 
 	low := math.Inf(1)
@@ -100,7 +101,7 @@ func floatMinMax(values []int64, bitWidth int) (_ [2]int64, ordered bool) {
 	for _, value := range values {
 		f := decode(value)
 		if math.IsNaN(f) {
-			return [2]int64{}, false
+			return [2]T{}, false
 		}
 		if f < low {
 			low = f
@@ -117,7 +118,7 @@ func floatMinMax(values []int64, bitWidth int) (_ [2]int64, ordered bool) {
 	if high == 0 {
 		high = 0 // turns -0 into +0
 	}
-	return [2]int64{encode(low), encode(high)}, true
+	return [2]T{encode(low), encode(high)}, true
 }
 
 // byteArrayCodec is the valueCodec for strings and bytes.

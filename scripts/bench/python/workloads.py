@@ -1,4 +1,4 @@
-"""The Python programs of the benchmark group "cpu": `workloads.py FUNCTION COUNT [ARGUMENT…]`.
+"""The Python programs of the benchmark group "cpu": `workloads.py FUNCTION [ARGUMENT…]`.
 
 Each function prints an answer that its alternative must match. It imports its own libraries, because the
 time to import them is part of the comparison.
@@ -57,26 +57,26 @@ ITEM_KINDS = {
 }
 
 
-def print_mapped(mapper: Callable[[Any, Any], Iterable[Any]], count: int, kind: str) -> None:
+def print_mapped(mapper: Callable[[Any, Any], Iterable[Any]], count: str, kind: str) -> None:
     """Prints the number of results, and a sum that depends on their order."""
     make_items, function, to_number = ITEM_KINDS[kind]
-    results = list(mapper(function, make_items(count)))
+    results = list(mapper(function, make_items(int(count))))
     print(len(results), sum(i * to_number(result) for i, result in enumerate(results, 1)), sep=",")
 
 
-def map_locally(count: int, kind: str) -> None:
+def map_locally(count: str, kind: str) -> None:
     import millrace as mill
 
     print_mapped(lambda function, items: mill.map(function, items, slots=PROCESSES), count, kind)
 
 
-def map_on_cluster(count: int, kind: str) -> None:
+def map_on_cluster(count: str, kind: str) -> None:
     import millrace as mill
 
     print_mapped(mill.connect().map, count, kind)
 
 
-def map_in_pool(count: int, kind: str) -> None:
+def map_in_pool(count: str, kind: str) -> None:
     import multiprocessing
 
     with multiprocessing.Pool(PROCESSES) as pool:
@@ -85,5 +85,65 @@ def map_in_pool(count: int, kind: str) -> None:
         pool.join()
 
 
+def groups_in_millrace(folder: str) -> None:
+    import millrace as mill
+
+    groups = mill.read(f"{folder}/table.parquet", slots=PROCESSES).groupby("u")
+    maxima = groups.map_groups(lambda group: {"m": [group["v"].max()]})
+    [totals] = maxima.sql("SELECT count(*) AS n, sum(m) AS total FROM input")
+    print(totals["n"], totals["total"], sep=",")
+
+
+def groups_in_pandas(folder: str) -> None:
+    import pandas as pd
+
+    groups = pd.read_parquet(f"{folder}/table.parquet").groupby("u")
+    maxima = groups.apply(lambda group: group["v"].max())
+    print(len(maxima), maxima.sum(), sep=",")
+
+
+def column_in_millrace(folder: str, output: str) -> None:
+    import millrace as mill
+
+    rows = mill.read(f"{folder}/table.parquet", slots=PROCESSES)
+    rows.with_column("x", lambda v: v * 2, inputs="v").write(output)
+
+
+def column_in_polars(folder: str, output: str) -> None:
+    import warnings
+
+    import polars as pl
+
+    warnings.simplefilter("ignore")  # Polars recommends an expression instead of the function
+    doubled = pl.col("v").map_elements(lambda v: v * 2, return_dtype=pl.Float64)
+    pl.read_parquet(f"{folder}/table.parquet").with_columns(x=doubled).write_parquet(
+        output, compression="snappy"
+    )
+
+
+def embed(ids: Any) -> Any:
+    import numpy as np
+
+    return ids[:, None].astype("f4") + np.arange(384, dtype="f4")
+
+
+def vectors_in_millrace(folder: str, output: str) -> None:
+    import millrace as mill
+
+    ids = mill.read(f"{folder}/table.parquet", slots=PROCESSES).select("id")
+    ids.map_batches(lambda batch: {"id": batch["id"], "x": embed(batch["id"])}).write(output)
+
+
+def vectors_in_pyarrow(folder: str, output: str) -> None:
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    schema = pa.schema({"id": pa.int64(), "x": pa.list_(pa.float32(), 384)})
+    with pq.ParquetWriter(output, schema) as writer:
+        for batch in pq.ParquetFile(f"{folder}/table.parquet").iter_batches(8192, columns=["id"]):
+            vectors = pa.FixedSizeListArray.from_arrays(embed(batch["id"].to_numpy()).ravel(), 384)
+            writer.write_batch(pa.record_batch([batch["id"], vectors], schema=schema))
+
+
 if __name__ == "__main__":
-    globals()[sys.argv[1]](int(sys.argv[2]), *sys.argv[3:])
+    globals()[sys.argv[1]](*sys.argv[2:])

@@ -8,7 +8,9 @@ import copyreg
 import dataclasses
 import datetime
 import enum
+import gc
 import pickle
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -79,6 +81,15 @@ def test_a_type_that_is_registered_late_gets_its_reducer(monkeypatch):
     codec.dumps(Node(1))
     monkeypatch.setitem(copyreg.dispatch_table, Node, lambda _: (int, ()))
     assert pickle.loads(codec.dumps(Node(1))) == 0
+
+
+def test_a_codec_does_not_keep_every_class():
+    codec, classes = _codec.Codec(), weakref.WeakSet()
+    for _ in range(2 * _codec.MAX_CACHED_TYPES):
+        classes.add(kind := type("Made", (), {}))
+        codec.encode(kind())
+    gc.collect()
+    assert len(classes) <= 1.5 * _codec.MAX_CACHED_TYPES
 
 
 def test_threads_share_a_codec():

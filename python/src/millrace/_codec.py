@@ -28,6 +28,7 @@ ARRAY_LABEL = b""  # the persistent ID of the Constructor of arrays
 # A pickler isn't reused after a larger pickle, because clearing its enlarged memo would delay every later
 # value. The next value also gets the plain attempt again, because cloudpickle is slow for many parts.
 SMALL_PICKLE_BYTES = 4096
+MAX_CACHED_TYPES = 256  # a function may create a class in each call
 PERSISTENT_ID_OPCODE = ord("Q")
 
 
@@ -71,6 +72,9 @@ def is_simple_array(array: Any) -> bool:
 class Constructor:
     """Stands for a function that the reader of a result provides. It is pickled as a persistent ID."""
 
+    def __init__(self, label: bytes) -> None:
+        self.label = label
+
     def __call__(self) -> None:
         """Does nothing, but pickle insists on a callable."""
 
@@ -86,7 +90,7 @@ class Codec:
 
     def __init__(self, shared: Sequence[object] = ()) -> None:
         self.shared: list[Any] = []
-        self.labels: dict[int, object] = {}  # the persistent IDs, by the `id` of their values
+        self.labels: dict[int, tuple[str, int]] = {}
         self.shared_by_label: dict[tuple[str, int], Any] = {}
         for value in shared:
             self.share(value)
@@ -116,7 +120,7 @@ class Codec:
 
     def persistent_id(self, value: Any) -> object:
         """Returns the label of a value in `shared` or of a Constructor, or None."""
-        return self.labels.get(id(value))
+        return value.label if type(value) is Constructor else self.labels.get(id(value))
 
     def persistent_load(self, pid: Any) -> object:
         """Returns the value of an item's persistent ID, which is a label, or a function and its arguments."""
@@ -138,6 +142,8 @@ class Codec:
         try:
             pickler.dump(value)
         except NotPlain:
+            if len(self.types_with_objects) >= MAX_CACHED_TYPES:
+                self.types_with_objects.clear()
             self.types_with_objects.add(type(value))
         else:
             data = b"".join(pickler.chunks)
@@ -184,35 +190,32 @@ class Codec:
         The pickle then names no class or function, so the caller can read it safely with the fast unpickler.
         """
         kind = type(value)
-        if kind not in self.constructors:
-            self.constructors[kind] = None
-            if (label := self.constructor_label(kind)) is not None:
-                self.labels[id(made := Constructor())] = label
-                self.constructors[kind] = made
-        constructor = self.constructors[kind]
+        try:
+            constructor = self.constructors[kind]
+        except KeyError:
+            if len(self.constructors) >= MAX_CACHED_TYPES:
+                self.constructors.clear()
+            constructor = self.constructors[kind] = self.new_constructor(kind)
         if constructor is None or kind in copyreg.dispatch_table:
             return None
 
-        if self.labels[id(constructor)] is ARRAY_LABEL:
-            is_simple = is_simple_array(value)
-            return (
-                (constructor, (value.dtype.str, value.shape, pickle.PickleBuffer(value)))
-                if is_simple
-                else None
-            )
+        if constructor.label == ARRAY_LABEL:
+            if not is_simple_array(value):
+                return None
+            return constructor, (value.dtype.str, value.shape, pickle.PickleBuffer(value))
         reduced = value.__reduce_ex__(PROTOCOL)
         if reduced[0] is copyreg.__newobj__ and reduced[1][0] is kind:  # type: ignore[attr-defined]
             return constructor, reduced[1][1:], *reduced[2:]
         return reduced
 
-    def constructor_label(self, kind: type) -> bytes | None:
-        """Returns the persistent ID of a type's Constructor. For a record, it is the class's pickle."""
+    def new_constructor(self, kind: type) -> Constructor | None:
+        """Returns a type's Constructor, if it can have one. The label for a record is its class's pickle."""
         if is_array_type(kind):
-            return ARRAY_LABEL
+            return Constructor(ARRAY_LABEL)
         is_record = "__dataclass_fields__" in vars(kind) or issubclass(kind, tuple)
         is_importable = getattr(sys.modules.get(kind.__module__), kind.__qualname__, None) is kind
         has_name = id(kind) in self.labels or (is_importable and kind.__module__ != "__main__")
-        return self.dumps(kind) if is_record and has_name else None
+        return Constructor(self.dumps(kind)) if is_record and has_name else None
 
     def item(self, line: str) -> Any:
         """Returns the item of a line."""

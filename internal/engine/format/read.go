@@ -29,6 +29,9 @@ import (
 // chunkBytes is how much text a thread converts at a time. It fits a processor's cache.
 const chunkBytes = 512 << 10
 
+// minChunkBytes is the size of the first chunks of an input whose batch may end soon.
+const minChunkBytes = 8 << 10
+
 // DecodeText converts the text of an input into record batches, in source order. Each batch implements
 // processor.RowLocator, and has at least one row. A record that is too long causes a failure of class FATAL.
 func DecodeText(ctx context.Context, in processor.Input, r ReadRequest) processor.Records {
@@ -126,6 +129,7 @@ func checkCompressedFile(ctx context.Context, in processor.Input, file string) e
 // small files.
 type textChunk struct {
 	buffer     *[chunkBytes]byte
+	maxBytes   int // the bytes of the buffer that may be used
 	usedBytes  int // the bytes of the buffer that are in use
 	blocks     []textreader.Block
 	blockFiles []*textreader.File // one for each block
@@ -135,17 +139,26 @@ type textChunk struct {
 
 var chunkBufferPool = sync.Pool{New: func() any { return new([chunkBytes]byte) }}
 
-func newTextChunk() *textChunk { return &textChunk{buffer: chunkBufferPool.Get().(*[chunkBytes]byte)} }
+// newTextChunk returns the chunk that follows the given number of bytes of the input.
+func newTextChunk(in processor.Input, passedOnBytes int64) *textChunk {
+	c := &textChunk{buffer: chunkBufferPool.Get().(*[chunkBytes]byte), maxBytes: chunkBytes}
+	if in.MayEndSoon {
+		c.maxBytes = int(min(processor.ReadAheadLimit(passedOnBytes, minChunkBytes), chunkBytes))
+	}
+	return c
+}
 
 // readChunks reads the parts of an input, and yields their text in chunks.
 func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect *textreader.Dialect) iter.Seq[*textChunk] {
 	return func(yield func(*textChunk) bool) {
-		c := newTextChunk()
+		var passedOnBytes int64
+		c := newTextChunk(in, passedOnBytes)
+		freeSpace := func() []byte { return c.buffer[c.usedBytes:c.maxBytes] }
 		kafkaColumns := KafkaMetadataNames(r.Columns)
 		for _, part := range in.Parts {
 			file := r.toDecoderFile(part)
 			uncountedBytes := part.EstimatedBytes
-			for block, err := range ReadTextBlocks(ctx, part, dialect, func() []byte { return c.buffer[c.usedBytes:] }, kafkaColumns...) {
+			for block, err := range ReadTextBlocks(ctx, part, dialect, freeSpace, kafkaColumns...) {
 				c.err = err
 				if err != nil {
 					yield(c)
@@ -164,13 +177,14 @@ func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect
 				c.inputBytes += counted
 
 				// A chunk is complete at three quarters of its buffer, because the rest would only hold a small block.
-				if c.usedBytes < chunkBytes*3/4 {
+				if c.usedBytes < c.maxBytes*3/4 {
 					continue
 				}
+				passedOnBytes += int64(c.usedBytes)
 				if !yield(c) {
 					return
 				}
-				c = newTextChunk()
+				c = newTextChunk(in, passedOnBytes)
 			}
 			c.inputBytes += uncountedBytes
 		}

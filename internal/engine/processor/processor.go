@@ -92,6 +92,8 @@ type Input struct {
 	IsFromStream bool
 	// IgnoresUnknownFields means that JSON fields without a column are not errors, even if a step reads whole objects.
 	IgnoresUnknownFields bool
+	// MayEndSoon means that the batch is likely to end early at a failed call, so a step should follow ReadAheadLimit.
+	MayEndSoon bool
 	// MaxRecordBytes is the longest record allowed; never 0.
 	MaxRecordBytes int64
 	// FilesDir is the folder that contains the files that Part.FetchLocalPath returns. It is empty if the files are in

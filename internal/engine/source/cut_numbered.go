@@ -39,8 +39,60 @@ func recordNumberRange(s *workpb.Split) (from, to int64) {
 }
 
 // openByRecordNumbers opens the text of a split, for a file whose positions are record numbers. Such a file can't be
-// entered in the middle, so it is decoded from its start and the records before the split are discarded.
-func (r *Reader) openByRecordNumbers(ctx context.Context, s *workpb.Split) (_ io.ReadCloser, err error) {
+// entered in the middle, so it is decoded from its start, or from a record that the reader's DecodedCache has, and the
+// records before the split are discarded.
+func (r *Reader) openByRecordNumbers(ctx context.Context, s *workpb.Split) (io.ReadCloser, error) {
+	f := s.GetSource()
+	from, to := recordNumberRange(s)
+	isWholeFile := from == 0 && to == math.MaxInt64
+	open := r.openDecodedText
+	if r.decodedCache != nil && !isWholeFile {
+		open = r.openCachedText
+	}
+	in, err := open(ctx, s)
+	if err != nil {
+		return nil, err
+	}
+
+	// If the split covers the whole file, there is no need to count records.
+	if isWholeFile {
+		return format.PartText{Reader: in.Reader, Closer: in.Closer, StartOffset: in.start.offset + sectionSkippedBytes(f)}, nil
+	}
+
+	records := newRawRecordReader(r.dialect, cancellableReader{ctx, in})
+	skippedBytes, err := records.skipRecords(from - in.start.number)
+	if err != nil && err != io.EOF {
+		in.Close()
+		return nil, err
+	}
+	start := recordStart{number: from, offset: in.start.offset + skippedBytes}
+	if in.rememberStart != nil && start != in.start {
+		in.rememberStart(start)
+	}
+
+	next := func() ([]byte, error) {
+		if from == to {
+			return nil, cmp.Or(checkUnchanged(in.file, f), io.EOF)
+		}
+		text, n, err := records.readRecords(to - from)
+		from += n
+		return text, err
+	}
+	startOffset := start.offset + sectionSkippedBytes(f)
+	return format.PartText{Reader: &chunkReader{nextChunk: next}, Closer: in.Closer, StartOffset: startOffset}, nil
+}
+
+// decodedText is a file's text as UTF-8, from the start of a record onwards.
+type decodedText struct {
+	io.Reader
+	io.Closer
+	file          File
+	start         recordStart
+	rememberStart func(recordStart) // caches another start for later splits; nil if there is no cache
+}
+
+// openDecodedText opens the text of a split's file at the file's first record.
+func (r *Reader) openDecodedText(ctx context.Context, s *workpb.Split) (_ *decodedText, err error) {
 	f := s.GetSource()
 	content, err := openDecompressor(ctx, f, r.options)
 	if err != nil {
@@ -52,46 +104,35 @@ func (r *Reader) openByRecordNumbers(ctx context.Context, s *workpb.Split) (_ io
 		}
 	}()
 
-	// Decode the text, and skip its header.
 	if err := r.checkAssumedFormat(ctx, f, content.file); err != nil {
 		return nil, err
 	}
-	in, err := decodeFile(countCompressedBytes(ctx, content), r.source, f)
+	in, err := r.normalizeText(countCompressedBytes(ctx, content), f)
 	if err != nil {
 		return nil, err
 	}
-	if f.GetNumbered() && !r.keepsLineEnds {
-		if in, err = textreader.NewLineFeedReader(in, r.dialect.MaxRecordBytes); err != nil {
-			return nil, err
-		}
+	text := &decodedText{Reader: in, Closer: content, file: content.file}
+	return text, r.skipHeader(f, text)
+}
+
+// normalizeText converts a file's decompressed content to UTF-8, and its line ends to line feeds where that is allowed.
+func (r *Reader) normalizeText(content io.Reader, f *workpb.Fragment) (io.Reader, error) {
+	in, err := decodeFile(content, r.source, f)
+	if err != nil || !f.GetNumbered() || r.keepsLineEnds {
+		return in, err
 	}
-	start, head, err := r.readUntilFirstRecord(f, in, make([]byte, 4<<10))
+	return textreader.NewLineFeedReader(in, r.dialect.MaxRecordBytes)
+}
+
+// skipHeader advances a text from the start of its file to the first record.
+func (r *Reader) skipHeader(f *workpb.Fragment, text *decodedText) error {
+	start, head, err := r.readUntilFirstRecord(f, text.Reader, make([]byte, 4<<10))
 	if err != nil {
-		return nil, err
+		return err
 	}
-	in = io.MultiReader(bytes.NewReader(start[head:]), in)
-
-	// If the split covers the whole file, there is no need to count records.
-	from, to := recordNumberRange(s)
-	if from == 0 && to == math.MaxInt64 {
-		return format.PartText{Reader: in, Closer: content, StartOffset: int64(head) + sectionSkippedBytes(f)}, nil
-	}
-
-	records := newRawRecordReader(r.dialect, cancellableReader{ctx, in})
-	skippedBytes, err := records.skipRecords(from)
-	if err != nil && err != io.EOF {
-		return nil, err
-	}
-	next := func() ([]byte, error) {
-		if from == to {
-			return nil, cmp.Or(checkUnchanged(content.file, f), io.EOF)
-		}
-		text, n, err := records.readRecords(to - from)
-		from += n
-		return text, err
-	}
-	startOffset := int64(head) + sectionSkippedBytes(f) + skippedBytes
-	return format.PartText{Reader: &chunkReader{nextChunk: next}, Closer: content, StartOffset: startOffset}, nil
+	text.Reader = io.MultiReader(bytes.NewReader(start[head:]), text.Reader)
+	text.start = recordStart{offset: int64(head)}
+	return nil
 }
 
 // chunkReader is an io.Reader that concatenates the chunks that nextChunk returns. It ends when nextChunk returns an

@@ -37,6 +37,9 @@ type Reader struct {
 	options            Options
 
 	expectedCSVHeader []string // see Plan.assumed_header
+
+	decodedCache *DecodedCache // nil unless the reader comes from WithDecodedCache
+	decodedScope string
 }
 
 // NewReader returns a reader for a source. It ignores the plan's fragments and stages.
@@ -97,6 +100,9 @@ func (r *Reader) Parts(splits []*workpb.Split) []processor.Part {
 		parts[i] = r.newPart(s)
 		if formats.Lookup(r.input.Format).IsBinary() {
 			parts[i].Records = func(ctx context.Context) processor.Records { return r.readUnifiedRecords(ctx, s, unifier) }
+			if len(splits) == 1 && r.CanCacheRows(s) {
+				parts[i].Records = func(ctx context.Context) processor.Records { return r.readRecordsThroughCache(ctx, s) }
+			}
 		}
 	}
 	return parts

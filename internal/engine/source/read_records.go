@@ -42,7 +42,7 @@ func (r *Reader) readUnifiedRecords(ctx context.Context, s *workpb.Split, unifie
 		options := r.options
 		// A split of one row is probably a bad row. Such a row is read several times: to locate it, to describe it
 		// and to dead-letter it.
-		options.expectsRereads = s.GetTo()-s.GetFrom() == 1
+		options.expectsRereads = options.expectsRereads || s.GetTo()-s.GetFrom() == 1
 		in, err := openIfUnchanged(ctx, f, options)
 		if err != nil {
 			yield(nil, err)

@@ -58,6 +58,9 @@ func (c *perRecordCallBatch) runStepsAndTrackCalls(
 	c.progress.callTracker.Store(calls)
 	c.stepAttempt.Calls = calls.ForDownstreamSteps()
 	if rules.MayEndEarly {
+		if in.MayEndSoon {
+			links = c.withCachedConversion(links)
+		}
 		links = c.allowStepsToStopEarly(links, int(c.job.GetStage().GetCalls().GetStep()), calls)
 	}
 

@@ -85,16 +85,22 @@ func (r *Runner) runProcessLease(
 		sourceReader = r.newSourceReader(job, files)
 	}
 	sourceReader = sourceReader.WithNoteHandler(b.recordOrLogReaderNote)
+	stage.callFailures.recordLease(lease, job)
+	if stage.callFailures.hasFailed.Load() {
+		sourceReader = sourceReader.WithDecodedCache(r.decodedInput, job.GetDigest())
+	}
 
 	links, lastOutput := b.outputCounter.insertIntoChain(stage.stepChain)
 	b.initStepAttempt(files, reads)
 	out = b.connectStepsToOutput(ctx, out)
 	in := firstStepInput(sourceReader, lease, job, reads)
 	in.PreselectedItems = values
+	in.MayEndSoon = stage.callFailures.areFailuresFrequent()
 
 	if job.GetStage().GetCalls() != nil && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
 		callBatch := &perRecordCallBatch{batchRun: b, sourceReader: sourceReader}
 		err = callBatch.runStepsAndTrackCalls(ctx, &stage.instantFailures, links, in, lastOutput)
+		stage.callFailures.recordBatch(progress.recordsRead.Load(), outcome.GetEarlyStop())
 	} else {
 		err = b.runSteps(ctx, links, in, lastOutput)
 	}

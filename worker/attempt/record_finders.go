@@ -38,6 +38,8 @@ func (r *Runner) newRecordFinder(
 		return unreadableFileRecordFinder{}, nil
 	case hasOutputFilePerInput(job), isForFailedFileInvocation(lease, job):
 		return r.newSourceReader(job, files).WithOneRecordPerFile(), nil
+	case job.GetStage().GetCalls().GetMayStop(): // the record is probably one of many whose calls have failed
+		return r.newSourceReader(job, files).WithDecodedCache(r.decodedInput, job.GetDigest()), nil
 	default:
 		return r.newSourceReader(job, files), nil
 	}

@@ -32,6 +32,7 @@ type Runner struct {
 	stageCache           stageCache
 	recordBoundaryCache  source.RecordStartCache
 	inputSpool           source.BlockDiskCache
+	decodedInput         *source.DecodedCache
 	fileListReader       *filelist.Reader
 	oversizedFieldReader *overflow.Reader
 	newInputRecordsByJob sync.Map // *newInputRecordCache, by the job's number
@@ -92,6 +93,7 @@ func NewRunner(config Config) *Runner {
 		Config:               config,
 		stageCache:           stageCache{stagesByKey: map[stageKey]*cachedStage{}, jobByClosingStage: map[*cachedStage]uint64{}},
 		inputSpool:           source.BlockDiskCache{TempFolder: config.TempFolder, MaxBytes: config.MaxInputCopyBytes},
+		decodedInput:         source.NewDecodedCache(config.Slots, config.MemoryBytes),
 		fileListReader:       filelist.NewReader(config.Store),
 		oversizedFieldReader: overflow.NewReader(config.Store),
 	}
@@ -99,6 +101,7 @@ func NewRunner(config Config) *Runner {
 
 // Close closes the steps of all jobs. No attempt may be running.
 func (r *Runner) Close() error {
+	r.decodedInput.Clear()
 	return r.stageCache.closeStagesIf(func(stageKey, *cachedStage) bool { return true })
 }
 
@@ -114,6 +117,7 @@ func (r *Runner) CloseJobSteps(job uint64) error {
 func (r *Runner) CleanUpJob(job uint64, contexts ...*workpb.JobContext) error {
 	r.recordBoundaryCache.EvictJob(job)
 	r.inputSpool.EvictJob(job)
+	r.decodedInput.EvictJob(job)
 	r.oversizedFieldReader.EvictJob(job)
 	r.newInputRecordsByJob.Delete(job)
 	if r.ShuffleServer != nil {

@@ -48,6 +48,7 @@ type cachedStage struct {
 	sourceReader       *source.Reader // the source's reader, shared only if the job has no uploads
 	upstreamReader     exchange.Reader
 	instantFailures    processor.InstantFailures
+	callFailures       failureHistory
 	stageNumber        uint32        // the stage's number in the plan
 	activeAttemptCount int           // the number of running attempts
 	closeWhenIdle      bool          // the stage closes when its last attempt returns

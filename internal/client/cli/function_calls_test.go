@@ -61,6 +61,23 @@ func flakyFunction(_ context.Context, record string, emit func(string)) error {
 	return nil
 }
 
+const recordsPerFailure = 500
+
+type recordWithID struct {
+	ID int64 `json:"id"`
+}
+
+// rarelyFailingFunction fails for one record in recordsPerFailure, unless the file "fixed" exists.
+func rarelyFailingFunction(_ context.Context, record recordWithID, emit func(recordWithID)) error {
+	if record.ID%recordsPerFailure == recordsPerFailure-1 {
+		if _, err := os.Stat("fixed"); err != nil {
+			return errors.New("no")
+		}
+	}
+	emit(record)
+	return nil
+}
+
 // formatNumberRange formats each number in [from, to) with the format string, and concatenates the results.
 func formatNumberRange(format string, from, to int) string {
 	var b strings.Builder

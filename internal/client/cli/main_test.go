@@ -38,6 +38,7 @@ func TestMain(m *testing.M) {
 				select {}
 			}),
 			worker.Map("moody", flakyFunction),
+			worker.Map("rare-failures", rarelyFailingFunction),
 			worker.Batch("zipped", emitSideTables),
 			worker.Batch("today", emitDayParam),
 			worker.Map("panics", func(context.Context, string, func(string)) error { panic("oh no") }),

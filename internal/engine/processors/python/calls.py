@@ -394,15 +394,28 @@ def failure_site(error):
     return type(error).__name__ + " " + place
 
 
+# The formatted stacks of recent failures. Formatting parses the source lines, which takes most of a failed call's time.
+FORMATTED_STACKS = {}
+MAX_FORMATTED_STACKS = 100
+
+
 def traceback_of(error):
     """Returns Python's own report of an error, without the lines of this program."""
     try:
         import linecache
         import traceback
         for path, text in SourceImporter.texts.items():  # the file on this machine may differ
-            linecache.cache[path] = (len(text), None, text.splitlines(True), path)
-        report = traceback.TracebackException.from_exception(error)
+            if linecache.cache.get(path, ())[:2] != (len(text), None):
+                linecache.cache[path] = (len(text), None, text.splitlines(True), path)
+        report = traceback.TracebackException.from_exception(error, lookup_lines=False)
+
+        place = tuple((frame.f_code.co_filename, frame.f_code, offset) for frame, offset in frames_of(error))
+        if place not in FORMATTED_STACKS and len(FORMATTED_STACKS) >= MAX_FORMATTED_STACKS:
+            FORMATTED_STACKS.clear()
         report.stack[:] = [line for line in report.stack if not line.filename.startswith(("<string>", "<frozen importlib"))]
+        stack = FORMATTED_STACKS[place] = FORMATTED_STACKS.get(place) or report.stack.format()
+        report.stack.format = lambda **options: stack
+
         copies = 'File "' + os.environ.get("MILLRACE_MODULE_ROOT", "")  # name the user's own files instead
         return "".join(report.format()).replace(copies, 'File "')[-8000:]
     except Exception:  # one of the user's modules shadows a standard module

@@ -17,6 +17,7 @@ import (
 
 // cpuRows lists the rows of the group. Each subject defines its rows in a file of its own.
 var cpuRows = slices.Concat(
+	failureCPURows,
 	pythonCPURows,
 )
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/bitutil"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/internal/base/strictjson"
@@ -208,6 +209,9 @@ func (r *rowEmitBuffer[O]) flush() (err error) {
 	for i, b := range r.builder.Fields() {
 		all := b.NewArray()
 		defer all.Release()
+		if r.isFull {
+			reserveForNextBatch(b, all)
+		}
 		columns[i] = array.NewSlice(all, 0, int64(r.rowCount))
 		defer columns[i].Release()
 	}
@@ -222,4 +226,14 @@ func (r *rowEmitBuffer[O]) flush() (err error) {
 	r.hasPartialRow = false
 	r.hasWrittenBatch = true
 	return cmp.Or(err, context.Cause(r.ctx))
+}
+
+// reserveForNextBatch gives an empty builder the capacity for values like those of the previous record batch. Otherwise
+// the builder would grow from nothing for each record batch, and copy its values at each step.
+func reserveForNextBatch(b array.Builder, previous arrow.Array) {
+	b.Reserve(min(previous.Len(), maxBufferedRows))
+	if text, ok := previous.(array.BinaryLike); ok {
+		size := bitutil.NextPowerOf2(len(text.ValueBytes())) // the capacity that the builder had reached
+		b.(interface{ ReserveData(int) }).ReserveData(min(size, maxBufferedColumnBytes))
+	}
 }

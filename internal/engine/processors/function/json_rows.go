@@ -86,6 +86,9 @@ type jsonRowEncoder struct {
 	fields []strictjson.Field
 	// newKeys maps the keys that encoding/json writes to their replacements. An empty replacement removes the member.
 	newKeys map[string]string
+	// flatFields is nil unless the struct suits the shortcut of json_rows_flat.go, which writes to flatText.
+	flatFields []flatJSONField
+	flatText   []byte
 
 	encoder *json.Encoder
 	encoded bytes.Buffer
@@ -104,6 +107,7 @@ func newJSONRowEncoder(t reflect.Type, omitted []string, onNote func(*pb.Note)) 
 	e.encoder = json.NewEncoder(&e.encoded)
 	if !strictjson.HasMarshaler(t) {
 		e.fields = strictjson.Fields(t)
+		e.flatFields = newFlatJSONFields(e.fields)
 	}
 
 	for _, name := range omitted {
@@ -130,12 +134,12 @@ func (e *jsonRowEncoder) appendRow(to array.Builder, p unsafe.Pointer) error {
 
 // encodeRow returns the JSON of the struct at p, which is valid until the next call.
 func (e *jsonRowEncoder) encodeRow(p unsafe.Pointer) ([]byte, error) {
-	row := reflect.NewAt(e.structType, p)
-	text, err := e.marshal(row)
+	text, err := e.marshal(p)
 	var nullKeys []string
 	if err != nil && errors.As(err, new(*json.UnsupportedValueError)) {
-		row, nullKeys = e.replaceNonFiniteFields(row)
-		text, err = e.marshal(row)
+		var finite reflect.Value
+		finite, nullKeys = e.replaceNonFiniteFields(reflect.NewAt(e.structType, p))
+		text, err = e.marshal(finite.UnsafePointer())
 	}
 	if err != nil {
 		return nil, err
@@ -147,7 +151,16 @@ func (e *jsonRowEncoder) encodeRow(p unsafe.Pointer) ([]byte, error) {
 	return text, nil
 }
 
-func (e *jsonRowEncoder) marshal(row reflect.Value) ([]byte, error) {
+func (e *jsonRowEncoder) marshal(p unsafe.Pointer) ([]byte, error) {
+	if e.flatFields != nil {
+		text, ok := appendFlatJSONRow(e.flatText[:0], e.flatFields, p)
+		e.flatText = text
+		if ok {
+			return text, nil
+		}
+	}
+
+	row := reflect.NewAt(e.structType, p)
 	e.encoded.Reset()
 	if err := e.encoder.Encode(row.Interface()); err != nil {
 		return nil, err

@@ -68,6 +68,7 @@ type cluster struct {
 	binaryPath          string // the Millrace binary; by default the one built from scripts/bench/functions
 	tempDir             string
 	storeURL            string // by default a folder in tempDir
+	dataRoot            string // the workers' data root; by default the whole file system
 	extraEnv            []string
 	logOutput           *os.File // receives the standard error of the processes; nil means that of this process
 	serverAddress       string
@@ -139,7 +140,7 @@ func (c *cluster) addWorker(name string, flags ...string) error {
 		flags = append([]string{"--slots", "1"}, flags...)
 	}
 	cmd, _, err := c.startProcess(append([]string{"worker", "--log", c.logLevel(), "--name", name, "--join", c.gossipAddress,
-		"--data-root", "/", "--allow-command", "*", "--allow-connect", "*", "--temp-dir", c.tempDir}, flags...)...)
+		"--data-root", cmp.Or(c.dataRoot, "/"), "--allow-command", "*", "--allow-connect", "*", "--temp-dir", c.tempDir}, flags...)...)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.workersByName[name] = cmd

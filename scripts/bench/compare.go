@@ -93,16 +93,13 @@ func (p comparedProgram) formatResultLine(runs, ours []processRun) string {
 	if len(runs) == 0 {
 		return fmt.Sprintf("  %-8s is missing; to get it: %s", p.name, p.installHint)
 	}
-	cpu := make([]time.Duration, len(runs))
 	memory := int64(0)
-	for i, run := range runs {
-		cpu[i] = run.cpuTime
+	for _, run := range runs {
 		memory = max(memory, run.peakMemoryBytes)
 	}
 
-	slices.Sort(cpu)
 	ratio := medianWallTime(runs).Seconds() / medianWallTime(ours).Seconds()
-	line := fmt.Sprintf("  %-8s %7.2f %8.2f %9d %7.2f", p.name, medianWallTime(runs).Seconds(), cpu[len(cpu)/2].Seconds(), memory>>20, ratio)
+	line := fmt.Sprintf("  %-8s %7.2f %8.2f %9d %7.2f", p.name, medianWallTime(runs).Seconds(), medianCPUTime(runs).Seconds(), memory>>20, ratio)
 	if p.targetSpeedup > 0 {
 		line += fmt.Sprintf(" %7.2f", p.targetSpeedup)
 	}
@@ -149,6 +146,12 @@ func runAndMeasure(cmd *exec.Cmd) (processRun, error) {
 func medianWallTime(runs []processRun) time.Duration {
 	sorted := slices.SortedFunc(slices.Values(runs), func(a, b processRun) int { return cmp.Compare(a.wallTime, b.wallTime) })
 	return sorted[len(sorted)/2].wallTime
+}
+
+// medianCPUTime returns the median CPU time.
+func medianCPUTime(runs []processRun) time.Duration {
+	sorted := slices.SortedFunc(slices.Values(runs), func(a, b processRun) int { return cmp.Compare(a.cpuTime, b.cpuTime) })
+	return sorted[len(sorted)/2].cpuTime
 }
 
 // resultFilePath returns the path to which programs write a Parquet result.

@@ -19,6 +19,7 @@ import (
 var cpuRows = slices.Concat(
 	failureCPURows,
 	pythonCPURows,
+	nativeCPURows,
 )
 
 // cpuRow is a workload and its alternative, which must print the same answer.
@@ -41,6 +42,9 @@ type cpuProgram struct {
 	// onCluster gives each run a new cluster of the Millrace binary, which has two workers with one slot each.
 	onCluster   bool
 	workerFlags []string
+	// isInputDataRoot makes the input's folder the workers' only data root. A worker with a sandbox needs this, because
+	// it refuses a data root that contains its private files.
+	isInputDataRoot bool
 }
 
 // cpuRun describes one run of a cpuProgram.
@@ -109,6 +113,9 @@ func (p cpuProgram) measure(run cpuRun) (_ time.Duration, answer string, _ error
 			return 0, "", err
 		}
 		defer c.stop()
+		if p.isInputDataRoot {
+			c.dataRoot = run.inputDir
+		}
 		if err := c.startWithTwoWorkers(p.workerFlags); err != nil {
 			return 0, "", err
 		}

@@ -25,7 +25,7 @@ const spillMemoryLimit = "1GiB"
 // shuffleBenchmarks measure joins, groups, windows and sorts. The argument "spread" on the command line
 // runs all of them.
 var shuffleBenchmarks = []standaloneBenchmark{
-	{"tpch1", "TPC-H at scale factor 1, Parquet, against DuckDB (wanted: 0.87 in sum, 0.67 for each query), clusters (wanted: two workers within 1.25) and Spark",
+	{"tpch1", "TPC-H at scale factor 1, Parquet, against DuckDB (wanted: 0.87 in sum, 0.67 for each query, and 1.15 times the CPU time of one connection), clusters (wanted: two workers within 1.25) and Spark",
 		newShuffleBenchmark(tpchGenerator(1), compareDuckDBAndClusters, measureOnSpark)},
 	{"tpch10", "the same at scale factor 10 (wanted: two workers 1.7 times as fast as one)",
 		newShuffleBenchmark(tpchGenerator(10), compareDuckDBAndClusters, measureOnSpark)},
@@ -162,11 +162,39 @@ func oneVsTwoWorkers(memory string) engineComparison {
 func compareDuckDBAndClusters(b *bench, tasks []queryTask) error {
 	return b.withOneAndTwoWorkers("", func(one, two queryEngine) error {
 		sums, err := b.compareEngines(tasks, b.localMillraceEngine(""), b.duckDBEngine(""), one, two)
-		if err == nil {
-			fmt.Printf("two workers are %.2f times as fast as one\n", sums[2].Seconds()/sums[3].Seconds())
+		if err != nil {
+			return err
 		}
-		return err
+		fmt.Printf("two workers are %.2f times as fast as one\n", sums[2].wall.Seconds()/sums[3].wall.Seconds())
+
+		connectionCPU, err := b.measureDuckDBConnection(tasks)
+		if err != nil {
+			return fmt.Errorf("DuckDB with one connection: %w", err)
+		}
+		ours := sums[0].cpu.Seconds()
+		fmt.Printf("Millrace takes %.2f CPU seconds: %.2f times as much as DuckDB with one connection for all queries, "+
+			"and %.2f times as much as DuckDB with a process for each\n", ours, ours/connectionCPU.Seconds(), ours/sums[1].cpu.Seconds())
+		return nil
 	})
+}
+
+// measureDuckDBConnection returns the median CPU time of one DuckDB process that runs all tasks, and so pays for
+// starting only once. The tasks must print their results, and already have a referenceResult.
+func (b *bench) measureDuckDBConnection(tasks []queryTask) (time.Duration, error) {
+	all := queryTask{globsByTable: map[string]string{}}
+	var statements []string
+	for _, t := range tasks {
+		maps.Copy(all.globsByTable, t.globsByTable)
+		statements = append(statements, fmt.Sprintf("COPY (%s) TO '/dev/stdout' (FORMAT csv, HEADER)", t.sql))
+		all.referenceResult += t.referenceResult
+	}
+	all.sql = strings.Join(statements, ";\n")
+
+	runs, err := b.runAlternately(&all, []queryEngine{b.duckDBEngine("")})
+	if err != nil {
+		return 0, err
+	}
+	return medianCPUTime(runs[0]), nil
 }
 
 // withOneAndTwoWorkers starts a cluster of one worker and a cluster of two, and passes both to the function use. Each
@@ -192,9 +220,12 @@ func (b *bench) withOneAndTwoWorkers(memory string, use func(one, two queryEngin
 	return use(engines[0], engines[1])
 }
 
+// engineTimes are the sums of a program's median times. The CPU time of a cluster covers only its client.
+type engineTimes struct{ wall, cpu time.Duration }
+
 // compareEngines runs programs on the tasks, and returns each program's total time. It prints a line for each task, and
 // one for the total. A line has the programs' median times, and then their times relative to the first program.
-func (b *bench) compareEngines(tasks []queryTask, engines ...queryEngine) ([]time.Duration, error) {
+func (b *bench) compareEngines(tasks []queryTask, engines ...queryEngine) ([]engineTimes, error) {
 	fmt.Printf("%-8s", "seconds")
 	for _, e := range engines {
 		fmt.Printf(" %10s", e.name)
@@ -208,7 +239,7 @@ func (b *bench) compareEngines(tasks []queryTask, engines ...queryEngine) ([]tim
 		}
 		fmt.Println()
 	}
-	sums := make([]time.Duration, len(engines))
+	sums := make([]engineTimes, len(engines))
 	for i, t := range tasks {
 		runs, err := b.runAlternately(&tasks[i], engines)
 		if err != nil {
@@ -217,13 +248,18 @@ func (b *bench) compareEngines(tasks []queryTask, engines ...queryEngine) ([]tim
 		times := make([]time.Duration, len(engines))
 		for e := range times {
 			times[e] = medianWallTime(runs[e])
-			sums[e] += times[e]
+			sums[e].wall += times[e]
+			sums[e].cpu += medianCPUTime(runs[e])
 		}
 		report(t.name, times)
 	}
 
 	if len(tasks) > 1 {
-		report("sum", sums)
+		var times []time.Duration
+		for _, sum := range sums {
+			times = append(times, sum.wall)
+		}
+		report("sum", times)
 	}
 	return sums, nil
 }

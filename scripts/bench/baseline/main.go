@@ -9,12 +9,12 @@ import (
 
 func main() {
 	if len(os.Args) != 3 {
-		fmt.Fprintln(os.Stderr, "usage: baseline duckdb QUERY | queries FILE | words GLOB | sha GLOB | stream ADDRESS | live 'BROKER IN OUT WINDOW ONCE'")
+		fmt.Fprintln(os.Stderr, "usage: baseline duckdb QUERY | queries FILE | words GLOB | sha GLOB | visits FILE | stream ADDRESS | live 'BROKER IN OUT WINDOW ONCE'")
 		os.Exit(2)
 	}
 	run := map[string]func(string) error{
 		"duckdb": runDuckDBScript, "queries": runQueryPerLine, "words": countWords,
-		"sha": hashLines, "stream": runFakeWorker, "live": runKafkaPipeline,
+		"sha": hashLines, "visits": doubleScores, "stream": runFakeWorker, "live": runKafkaPipeline,
 	}[os.Args[1]]
 	if run == nil {
 		fmt.Fprintf(os.Stderr, "baseline: unknown command %q\n", os.Args[1])

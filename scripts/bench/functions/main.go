@@ -56,6 +56,21 @@ func doubleAmount(_ context.Context, e event, emit func(event)) error {
 	return nil
 }
 
+// visit is a row of the Parquet file of visits.
+type visit struct {
+	ID    int64     `json:"id"`
+	Page  int64     `json:"page"`
+	Score float64   `json:"score"`
+	User  string    `json:"user"`
+	Time  time.Time `json:"time"`
+}
+
+func doubleScore(_ context.Context, v visit, emit func(visit)) error {
+	v.Score *= 2
+	emit(v)
+	return nil
+}
+
 // runLoggedTask waits for 20 ms, and logs when it begins and when it ends. Two input lines simulate faults: for
 // "task kills" it exits the process, and for "task hangs" it never returns.
 func runLoggedTask(_ context.Context, line string, emit func(string)) error {
@@ -164,6 +179,6 @@ func emitSquare(_ context.Context, line string, emit func(string)) error {
 func main() {
 	cli.Main(worker.Keyed("words", emitWords, add), worker.Map("sha", hashLine), worker.Map("task", runLoggedTask),
 		worker.Batch("nothing", ignoreBatch), worker.Map("clock", emitCurrentTime), worker.Map("square", emitSquare),
-		worker.Map("events", doubleAmount),
+		worker.Map("events", doubleAmount), worker.Map("visits", doubleScore),
 		worker.Map("sleep", sleepForLine), worker.Map("thousands", emitMultiplesOf1000), worker.Keyed("sleep-and-count", sleepAndCount, add))
 }

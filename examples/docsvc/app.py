@@ -2,9 +2,8 @@
 
 from typing import Any
 
-from fastapi import FastAPI
-
 import millrace
+from fastapi import FastAPI
 
 app = FastAPI()
 cluster = millrace.connect()

@@ -6,9 +6,8 @@ import os
 import random
 import sys
 
-from digests import CRASHES, GOOD, RAISES, SLOW
-
 import millrace
+from digests import CRASHES, GOOD, RAISES, SLOW
 
 cluster = millrace.connect(sys.argv[1].split(","), pki="pki")
 calls = 0

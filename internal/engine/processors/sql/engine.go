@@ -99,10 +99,6 @@ func (e *Engine) NewStep(step *workpb.SqlStep, uploaded func(context.Context) *u
 	}
 }
 
-// singleUserCloseDelay postpones the closing of instances, which takes about 3 ms of CPU time each. The process has
-// usually exited by then, and the operating system frees their memory much faster.
-const singleUserCloseDelay = 250 * time.Millisecond
-
 // Close frees the engine's resources. All planners and steps must be closed first. With Options.SingleUser, the
 // process exits right afterwards, so Close waits only for the instances that have files on disk.
 func (e *Engine) Close() (err error) {
@@ -117,14 +113,14 @@ func (e *Engine) Close() (err error) {
 		if waits || i.hasSpilled() {
 			err = errors.Join(err, i.close())
 		} else {
-			time.AfterFunc(singleUserCloseDelay, func() { i.close() })
+			go i.close()
 		}
 	}
 	for _, p := range e.idlePlanners {
 		if waits {
 			err = errors.Join(err, p.DB.Close())
 		} else {
-			time.AfterFunc(singleUserCloseDelay, func() { p.DB.Close() })
+			go p.DB.Close()
 		}
 	}
 

@@ -201,7 +201,7 @@ func (w *testEnv) startBackgroundStep(s guideStep) *process {
 	p := c.spawn("bash", "-c", "source ./.variables; exec "+strings.TrimSuffix(s.command, " &")+" >&2")
 	c.members = map[string]*process{s.command: p}
 	c.Cleanup(func() {
-		_ = p.cmd.Process.Signal(syscall.SIGTERM) // fails if the guide has stopped it
+		_ = p.cmd.Process.Signal(syscall.SIGTERM)   // fails if the guide has stopped it
 		if strings.Contains(s.command, "uvicorn") { // it raises the signal again after its shutdown
 			c.awaitExit(p, -1, "Application shutdown complete")
 			return

@@ -7,7 +7,6 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	"github.com/millrace/millrace/internal/engine/exchange"
-	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // With the option group_by, each input record is a whole group, and a batch function receives that group's rows. A round
@@ -46,29 +45,17 @@ func (arg *batchArgument) writeGroupsRequest(to io.Writer, request uint32, from,
 	return writeFrame(to, frameCallPerRecord, request, head, list, []byte{opAppend, opStop})
 }
 
-// tableCollector is an output that keeps the record batches written to it.
-type tableCollector struct {
-	processor.Output
-	tables []arrow.RecordBatch
-}
-
-// WriteRecords adds a record batch to c.tables.
-func (c *tableCollector) WriteRecords(table arrow.RecordBatch) error {
-	table.Retain()
-	c.tables = append(c.tables, table)
-	return nil
-}
-
 // writeGroupResults is like writeResults, but concatenates the groups' tables, which often have a single row. Later
 // steps would otherwise spend most of their time on the overhead of each record batch.
 func (s *callSession) writeGroupResults(pickles []byte) error {
-	collector := &tableCollector{Output: s.out}
+	out := s.out
+	collector := &batchCollector{Writer: out}
 	s.out = collector
 	err := s.writeResults(pickles)
-	s.out = collector.Output
-	defer releaseBatches(collector.tables)
+	s.out = out
+	defer releaseBatches(collector.batches)
 	if err != nil {
 		return err
 	}
-	return forEachBatch(exchange.CoalesceBatches(iterateBatches(collector.tables...)), s.out.WriteRecords)
+	return forEachBatch(exchange.CoalesceBatches(iterateBatches(collector.batches...)), s.out.WriteRecords)
 }

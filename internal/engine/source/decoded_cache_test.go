@@ -13,6 +13,8 @@ import (
 	"testing"
 
 	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -177,5 +179,37 @@ func TestDecodedCache_ContinuesAfterLastWindow(t *testing.T) {
 	want, _ := describeRecords(t.Context(), plain, f, 3, rows)
 	if got, err := describeRecords(t.Context(), cached, f, 3, rows); got != want || err != nil || strings.Count(got, "\n") != rows-3 {
 		t.Errorf("got %d bytes and %v, want %d bytes", len(got), err, len(want))
+	}
+}
+
+// Repeated values can make decoded rows thousands of times larger than the file suggests.
+func TestDecodedCache_LimitsWindowOfWellCompressedRows(t *testing.T) {
+	const rows, wanted = 100, 90
+	cached, _, f := newCachedAndPlainReaders(t, "a.parquet", parquetWithRows(t, rows))
+	schema := arrow.NewSchema([]arrow.Field{{Name: "text", Type: arrow.BinaryTypes.String}}, nil)
+	padding := strings.Repeat(" ", maxRowWindowBytes/8)
+	decoder := RowDecoder{Decode: func(_ context.Context, part processor.Part, emit func(arrow.RecordBatch) error) error {
+		b := array.NewRecordBuilder(memory.DefaultAllocator, schema)
+		for row := part.FromRow; row < part.ToRow; row++ {
+			b.Field(0).(*array.StringBuilder).Append(fmt.Sprint(row, padding))
+			if err := emit(b.NewRecordBatch()); err != nil {
+				return err
+			}
+		}
+		return nil
+	}}
+
+	window := cached.decodeRowWindow(t.Context(), f, wanted, decoder)
+	defer window.release()
+	if window.sizeBytes > 2*maxRowWindowBytes {
+		t.Errorf("the window has %d bytes", window.sizeBytes)
+	}
+	var got string
+	_, err := emitWindowRows(window, wanted, wanted, wanted+1, func(b arrow.RecordBatch) error {
+		got += strings.TrimSpace(b.Column(0).ValueStr(0))
+		return nil
+	})
+	if got != fmt.Sprint(wanted) || err != nil {
+		t.Errorf("got the row %q and %v", got, err)
 	}
 }

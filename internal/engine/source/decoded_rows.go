@@ -171,7 +171,12 @@ func (r *Reader) decodeRowWindow(ctx context.Context, f *workpb.Fragment, at int
 		for _, column := range batch.Columns() {
 			window.sizeBytes += int64(column.Data().SizeInBytes())
 		}
-		isFull = window.sizeBytes >= maxRowWindowBytes && at < window.to && window.to < to
+		// The file's size says little about rows that compress well, so the rows before `at` may fill the window alone.
+		if window.sizeBytes >= maxRowWindowBytes && window.to <= at {
+			window.release()
+			window = &decodedChunk{from: window.to, to: window.to}
+		}
+		isFull = window.sizeBytes >= maxRowWindowBytes && window.to < to
 		if isFull {
 			return processor.ErrNoMoreInputNeeded
 		}

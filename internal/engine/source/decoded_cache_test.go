@@ -176,21 +176,22 @@ func TestDecodedCache_LeavesFailedWindowToCaller(t *testing.T) {
 func TestDecodedCache_ContinuesAfterLastWindow(t *testing.T) {
 	const rows = maxWindowsPerSplit*MaxRowWindowRows + 10
 	cached, plain, f := newCachedAndPlainReaders(t, "a.parquet", parquetWithRows(t, rows))
+	cached.decodedCache = NewDecodedCache(1, 0)
 	want, _ := describeRecords(t.Context(), plain, f, 3, rows)
 	if got, err := describeRecords(t.Context(), cached, f, 3, rows); got != want || err != nil || strings.Count(got, "\n") != rows-3 {
 		t.Errorf("got %d bytes and %v, want %d bytes", len(got), err, len(want))
 	}
 }
 
-// Repeated values can make decoded rows thousands of times larger than the file suggests.
-func TestDecodedCache_LimitsWindowOfWellCompressedRows(t *testing.T) {
-	const rows, wanted = 100, 90
-	cached, _, f := newCachedAndPlainReaders(t, "a.parquet", parquetWithRows(t, rows))
+// newPaddedRowDecoder returns a decoder whose rows are much larger than the file suggests, as if a long value were
+// repeated. Each row is a record batch that contains the row's number.
+func newPaddedRowDecoder(rowBytes int, decodedRows *int) RowDecoder {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "text", Type: arrow.BinaryTypes.String}}, nil)
-	padding := strings.Repeat(" ", maxRowWindowBytes/8)
-	decoder := RowDecoder{Decode: func(_ context.Context, part processor.Part, emit func(arrow.RecordBatch) error) error {
+	padding := strings.Repeat(" ", rowBytes)
+	return RowDecoder{Decode: func(_ context.Context, part processor.Part, emit func(arrow.RecordBatch) error) error {
 		b := array.NewRecordBuilder(memory.DefaultAllocator, schema)
 		for row := part.FromRow; row < part.ToRow; row++ {
+			*decodedRows++
 			b.Field(0).(*array.StringBuilder).Append(fmt.Sprint(row, padding))
 			if err := emit(b.NewRecordBatch()); err != nil {
 				return err
@@ -198,8 +199,14 @@ func TestDecodedCache_LimitsWindowOfWellCompressedRows(t *testing.T) {
 		}
 		return nil
 	}}
+}
 
-	window := cached.decodeRowWindow(t.Context(), f, wanted, decoder)
+func TestDecodedCache_LimitsWindowOfWellCompressedRows(t *testing.T) {
+	const wanted = 90
+	cached, _, f := newCachedAndPlainReaders(t, "a.parquet", parquetWithRows(t, 100))
+	cached.decodedCache = NewDecodedCache(100, 0)
+
+	window := cached.decodeRowWindow(t.Context(), f, wanted, newPaddedRowDecoder(maxRowWindowBytes/8, new(int)))
 	defer window.release()
 	if window.sizeBytes > 2*maxRowWindowBytes {
 		t.Errorf("the window has %d bytes", window.sizeBytes)
@@ -211,5 +218,18 @@ func TestDecodedCache_LimitsWindowOfWellCompressedRows(t *testing.T) {
 	})
 	if got != fmt.Sprint(wanted) || err != nil {
 		t.Errorf("got the row %q and %v", got, err)
+	}
+}
+
+func TestDecodedCache_LeavesRowsThatExceedCacheToCaller(t *testing.T) {
+	cached, _, f := newCachedAndPlainReaders(t, "a.parquet", parquetWithRows(t, 10))
+	decodedRows := 0
+	decoder := newPaddedRowDecoder(int(cached.decodedCache.maxBytes), &decodedRows)
+	for from := range int64(3) {
+		split := &workpb.Split{Source: f, From: from, To: from + 1}
+		rest, err := cached.ReadCachedRows(t.Context(), split, decoder, func(arrow.RecordBatch) error { return nil })
+		if err != nil || rest == nil || rest.GetFrom() != from || decodedRows != 1 {
+			t.Errorf("row %d: the rest is %v after decoding %d rows: %v", from, rest, decodedRows, err)
+		}
 	}
 }

@@ -16,7 +16,8 @@ import (
 // split. The following leases then find their rows in that window.
 //
 // A problem in a row must affect only the lease that contains the row. So if decoding a window fails,
-// the window is cached without rows, and each lease in its range decodes its own rows as usual.
+// the window is cached without rows, and each lease in its range decodes its own rows as usual. The same applies to a
+// window that is larger than the whole cache, which every lease would otherwise decode again.
 
 const (
 	// MaxRowWindowRows and maxRowWindowBytes limit the size of a window.
@@ -147,6 +148,8 @@ func (c *DecodedCache) findOrLoadRows(ctx context.Context, key decodedKey, at in
 	return window, nil
 }
 
+var errWindowExceedsCache = errors.New("the decoded rows don't fit into the cache")
+
 // decodeRowWindow decodes a window that contains the row `at`.
 func (r *Reader) decodeRowWindow(ctx context.Context, f *workpb.Fragment, at int64, decoder RowDecoder) *decodedChunk {
 	storedRowBytes := max(f.GetSizeBytes()/f.GetRecords(), 1)
@@ -171,6 +174,10 @@ func (r *Reader) decodeRowWindow(ctx context.Context, f *workpb.Fragment, at int
 		for _, column := range batch.Columns() {
 			window.sizeBytes += int64(column.Data().SizeInBytes())
 		}
+		if window.sizeBytes > r.decodedCache.maxBytes {
+			return errWindowExceedsCache
+		}
+
 		// The file's size says little about rows that compress well, so the rows before `at` may fill the window alone.
 		if window.sizeBytes >= maxRowWindowBytes && window.to <= at {
 			window.release()

@@ -201,6 +201,27 @@ def test_values_follow_their_encoding(client, mock):
     assert "cannot decode" in str(error)
 
 
+def test_value_must_be_one_json_value(client, mock):
+    texts = [b" 1", b"2\n", b"1 2", b"1,2", b""]
+    mock.handler = lambda *_: [pb.CallOutcome(values=[text], encoding=JSON) for text in texts]
+    values = client.call("f", range(len(texts)), return_exceptions=True)
+    assert values[:2] == [1, 2]
+    assert all("cannot decode" in str(error) for error in values[2:])
+
+
+def test_small_items_bypass_the_general_steps(client, monkeypatch):
+    client.call("f", [0])  # looks up the coordinator, which needs json.loads
+    monkeypatch.delattr("json.loads")
+    monkeypatch.delattr("millrace._call_items._encoding_of")
+    assert client.call("f", range(2001)) == list(range(2001))
+
+
+def test_long_strings_are_split_by_size(client, mock):
+    items = [f"{n:04000}" for n in range(1000)]
+    assert client.call("f", items) == items
+    assert [len(request.items) for request in mock.requests] == [786, 214]
+
+
 def test_long_lists_are_split(call, client, mock):
     assert call(client, "f", range(2001)) == list(range(2001))
     large = [bytes([n]) * (1 << 20) for n in range(4)]

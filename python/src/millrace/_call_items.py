@@ -17,6 +17,7 @@ MAX_BYTES = 3 << 20
 _BYTES, _TEXT, _JSON = pb.VALUE_ENCODING_BYTES, pb.VALUE_ENCODING_TEXT, pb.VALUE_ENCODING_JSON
 _BYTES_TYPES = (bytes, bytearray, memoryview)
 _SCALAR_TYPES = frozenset((str, int, float, bool, type(None)))
+_JSON_TYPES = _SCALAR_TYPES | {dict, list}
 _PLAIN_DTYPE_KINDS = "biufUTO"  # `tolist` turns other kinds, such as times, into numbers without a unit
 
 
@@ -43,6 +44,9 @@ class CallItems:
 
     def _split(self) -> list[tuple[pb.ValueEncoding, Sequence[int]]]:
         """Divides the items among requests, each of which has one encoding."""
+        if (even_parts := self._split_by_count()) is not None:
+            return even_parts
+
         parts: list[tuple[pb.ValueEncoding, Sequence[int]]] = []
         open_parts: dict[pb.ValueEncoding, tuple[list[int], int]] = {}  # the indexes and their bytes
         for index, data in enumerate(self._data):
@@ -57,6 +61,15 @@ class CallItems:
             indexes.append(index)
             open_parts[encoding] = indexes, size + len(data)
         return parts
+
+    def _split_by_count(self) -> list[tuple[pb.ValueEncoding, Sequence[int]]] | None:
+        """Divides small JSON items without a step for each item. For other items, it returns None."""
+        if not _JSON_TYPES.issuperset(map(type, self._items)):
+            return None
+        if max(map(len, self._data), default=0) * MAX_ITEMS > MAX_BYTES:
+            return None
+        indexes = range(len(self._data))
+        return [(_JSON, indexes[start : start + MAX_ITEMS]) for start in indexes[::MAX_ITEMS]]
 
     def next_request(self, name: str, user: str, labels: Mapping[str, str] | None) -> bytes:
         """Returns the encoded CallRequest for the next part."""
@@ -75,8 +88,7 @@ class CallItems:
             raise JobError(f"the coordinator has answered {len(indexes)} items with {len(outcomes)} outcomes")
 
         crowded_out = []
-        for position, index in enumerate(indexes):
-            outcome = outcomes[position]
+        for index, outcome in zip(indexes, outcomes[:], strict=True):  # a slice is faster to iterate
             if outcome.HasField("failure"):
                 if len(indexes) > 1 and outcome.is_crowded_out:
                     crowded_out.append(index)
@@ -168,7 +180,17 @@ def _check_keys(value: Any) -> None:
             _check_keys(member)
 
 
+_parse_json_prefix = json.JSONDecoder().raw_decode
+
+
 def _decode(value: bytes, encoding: int) -> Any:
-    if encoding == _JSON:
-        return json.loads(value.decode())
-    return value.decode() if encoding == _TEXT else value
+    if encoding != _JSON:
+        return value.decode() if encoding == _TEXT else value
+
+    # For a small value, json.loads spends most of its time on looking for whitespace, which is rarely there.
+    text = value.decode()
+    try:
+        parsed, end = _parse_json_prefix(text)
+    except json.JSONDecodeError:
+        return json.loads(text)
+    return parsed if end == len(text) else json.loads(text)

@@ -79,9 +79,18 @@ def parse_finite(text: str) -> float:
     return number
 
 
-parse_json = json.JSONDecoder(parse_float=parse_finite, parse_constant=parse_finite).decode
+JSON_DECODER = json.JSONDecoder(parse_float=parse_finite, parse_constant=parse_finite)
 format_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 JSON_SCALARS = frozenset((str, int, float, bool, type(None)))
+
+
+def parse_json(text: str) -> Any:
+    """Parses JSON. It looks for surrounding whitespace only if it must, which is slow for a small value."""
+    try:
+        value, end = JSON_DECODER.raw_decode(text)
+    except json.JSONDecodeError:
+        return JSON_DECODER.decode(text)
+    return value if end == len(text) else JSON_DECODER.decode(text)
 
 
 def decode(data: bytes, encoding: int) -> Any:
@@ -127,6 +136,9 @@ def encode(value: Any, returns_text: bool) -> tuple[int, bytes]:
     try:
         if returns_text and isinstance(value, str):
             return TEXT, value.encode()
+        # format_json sets up an encoder for each value, which takes much longer than formatting a number.
+        if type(value) is int or (type(value) is float and math.isfinite(value)):
+            return JSON, repr(value).encode()
         return JSON, format_json(to_plain(value)).encode()
     except UnicodeError:
         raise runner.Refused("it returned a str with a lone surrogate, which UTF-8 can't hold") from None

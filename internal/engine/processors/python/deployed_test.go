@@ -289,6 +289,7 @@ def f(x): return eval(x) if isinstance(x, str) else x
 		"[Point(1), Pair('é',2)]": `JSON [{"x":1},{"a":"é","b":2}]`,
 		"array.array('d', [0.1])": "JSON [0.1]",
 		"2**70":                   "JSON 1180591620717411303424",
+		"float('inf')":            "failed: *JSON can't hold*",
 		"[float('nan')]":          "failed: *JSON can't hold*",
 		"{'a': {1: 2}}":           "failed: *the key 1 is not a str*",
 		`["\ud800"]`:              "failed: *lone surrogate*",
@@ -301,6 +302,24 @@ def f(x): return eval(x) if isinstance(x, str) else x
 	d.expectOutcomes(d.runBundle(false, callspec.JSON, "NaN", "1e999", "{", "123456789012345678901"),
 		"failed: *not valid JSON*", "failed: *not a finite float*", "failed: *not valid JSON*", "JSON 123456789012345678901")
 	d.expectOutcomes(d.runBundle(false, callspec.Text, "\xff"), "failed: *not valid UTF-8*")
+}
+
+// The general methods of the module json cost several times as much as a call of a small function.
+func TestDeployed_NumbersBypassGeneralJSONMethods(t *testing.T) {
+	d := deploy(t, "", `
+import json
+def f(x):
+  json.JSONDecoder.decode = json.JSONEncoder.iterencode = None
+  return x
+`)
+	d.expectOutcomes(d.runBundle(false, callspec.JSON, "1", "-12", "0.1", "-0.0", "1e22"),
+		"JSON 1", "JSON -12", "JSON 0.1", "JSON -0.0", "JSON 1e+22")
+}
+
+func TestDeployed_ItemMustBeOneJSONValue(t *testing.T) {
+	d := deploy(t, "", "def f(x): return x")
+	d.expectOutcomes(d.runBundle(false, callspec.JSON, " 1", "true\n", "1 2", "1,2", ""),
+		"JSON 1", "JSON true", "failed: *not valid JSON*", "failed: *not valid JSON*", "failed: *not valid JSON*")
 }
 
 func TestDeployed_ConvertsNumPyValues(t *testing.T) {

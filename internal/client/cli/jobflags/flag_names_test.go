@@ -62,7 +62,7 @@ func TestFlagNames_AppearInValidationErrors(t *testing.T) {
 		{"--mapper=cat --reducer=cat --sql=x a", "--mapper and --reducer can't be chained with --sql, --command, --python or --function: write a job file, with exchange: sort for the reducer"},
 		{"--warm --command=cat --sql=x --shell a", "step 2 (--sql): --shell can only be used with programs: leave it out" + orMove},
 		{"--command=cat --command=cat --retries=101 a", "step 2 (--command): --retries is 101: it must be from 0 to 100"},
-		{"--retries=1 --command=cat --sql=x -j=2 a", "step 2 (--sql): --concurrency can only be used with programs, Python functions and Go functions: leave it out" + orMove},
+		{"--retries=1 --command=cat --sql=x -j=2 a", "step 2 (--sql): --concurrency can only be used with programs, Python functions and deployed functions: leave it out" + orMove},
 		{"--shell --sql=x --sql=y a", "step 1 (--sql): --shell can only be used with programs: leave it out" + orMove},
 		{"--command=cat --command=echo' a", "step 2 (--command): --command has a quote that is never closed: close it, or escape it with a backslash"},
 		{"job.yaml --format=json --csv-quote=x", "--csv-quote can only be used with CSV: leave it out"},

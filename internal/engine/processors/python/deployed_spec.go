@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/millrace/millrace/internal/contract/callspec"
@@ -40,20 +41,20 @@ type Deployment struct {
 }
 
 var (
-	functionNamePattern = regexp.MustCompile(`^\w[\w.-]{0,62}$`)
-	dottedNamePattern   = regexp.MustCompile(`^[\pL\pN_-]+(\.[\pL\pN_-]+)*$`)
+	functionNamePattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^\w[\w.-]{0,62}$`) })
+	dottedNamePattern   = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^[\pL\pN_-]+(\.[\pL\pN_-]+)*$`) })
 )
 
 // ParseDeployment parses the two sides of a --function flag.
 func ParseDeployment(name, text string) (Deployment, error) {
 	d := Deployment{Name: name, Python: "python3", Processes: 1, Timeout: defaultFunctionTimeout}
-	if !functionNamePattern.MatchString(name) {
+	if !functionNamePattern().MatchString(name) {
 		return d, fmt.Errorf("%.80q is not a valid name for a function: use up to 63 letters, digits, dots, dashes and underscores", name)
 	}
 
 	reference, options, _ := strings.Cut(text, "?")
 	d.Module, d.Attribute, _ = strings.Cut(reference, ":")
-	if !dottedNamePattern.MatchString(d.Module) || !dottedNamePattern.MatchString(d.Attribute) || strings.HasSuffix(d.Module, ".py") {
+	if !dottedNamePattern().MatchString(d.Module) || !dottedNamePattern().MatchString(d.Attribute) || strings.HasSuffix(d.Module, ".py") {
 		return d, fmt.Errorf("%s: %q is not MODULE:NAME; for the class Embed in docsvc/model.py, write docsvc.model:Embed", name, reference)
 	}
 

@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/resources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -81,6 +82,9 @@ func (l *Ledger) prepareBatchForAdoption(held *workpb.HeldLease) *batch {
 	switch known := stage.batches.FindExact(heldRange.From, heldRange.To); {
 	// Don't adopt this merge, because another merge may have deleted some of its inputs.
 	case stage.dropsMergedInputs():
+		return nil
+	// A deposed leader may have granted an extra attempt that the log denies. Its outcome must not decide about the item.
+	case known != nil && held.Kind == model.KindProcess && known.Value.failure().ExtraAttemptState == state.NoAttemptLeft:
 		return nil
 	case known != nil && known.Value.phase != batchLeased:
 		batch = known.Value

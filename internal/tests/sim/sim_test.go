@@ -83,3 +83,11 @@ func TestSeeds(t *testing.T) {
 	})
 	t.Log(seen)
 }
+
+// In this world, a deposed leader grants an item an extra attempt that its successor has denied, and that attempt finds
+// a full disk.
+func TestAdoption_RefusesAttemptThatTheLogDenies(t *testing.T) {
+	if violation := Run(685, SetupRetries, nil).Violation; violation != nil {
+		t.Error(violation)
+	}
+}

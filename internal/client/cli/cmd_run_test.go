@@ -48,7 +48,7 @@ func TestRun_CallsGoFunctions(t *testing.T) {
 	got := w.run("", "run", "-q", "--function", "words", "--output-format", "csv", "books")
 	w.want(got, 0, "key,value\nfive,1\nfour,1\none,1\nseven,1\nsix,1\nthree,1\ntwo,1\n")
 	w.want(w.run("", "run", "--function", "panics", "books/a.txt", "--retries", "0"), 1, "", "the job failed", "oh no", "  | ")
-	w.want(w.run("", "run", "--function", "nobody", "books/a.txt"), 1, "", "nobody", "forever, moody, panics, today, upper, words")
+	w.want(w.run("", "run", "--function", "nobody", "books/a.txt"), 1, "", "nobody", "forever, moody, panics, rare-failures, today, upper, words, zipped")
 }
 
 func TestOutputFormat_AppliesToSQLResult(t *testing.T) {

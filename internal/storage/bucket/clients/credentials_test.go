@@ -80,6 +80,7 @@ func TestBucketAddress_DerivedFromSettings(t *testing.T) {
 	t.Setenv("AZURE_STORAGE_SAS_TOKEN", "sig=1")
 	for url, want := range map[string]string{
 		"s3://logs?region=eu-west-1":             "logs.s3.eu-west-1.amazonaws.com/a",
+		"s3://logs?region=ap-southeast-6":        "logs.s3.ap-southeast-6.amazonaws.com/a",
 		"s3://with.dots":                         "s3.us-east-1.amazonaws.com/with.dots/a",
 		"s3://logs?endpoint=https://own.example": "own.example/logs/a",
 		"az://logs?account=firm":                 "firm.blob.core.windows.net/logs/a",

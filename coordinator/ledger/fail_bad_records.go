@@ -236,7 +236,7 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 	}
 	// For this kind of stage, the percentage refers to the stage's own records, not to the job's input.
 	if s.readsUpstreamRecords() {
-		return s.badRecordsInOtherStages() + s.pipelineBadRecordAllowance()
+		return s.badRecordsInOtherStages() + s.pipelineBadRecordAllowance(nil)
 	}
 
 	// Stages that read upstream records have their own allowance, so what they have skipped comes on top.
@@ -248,12 +248,11 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 	}
 
 	var totalRecords int64
-	finishesRange := outcome.GetKind() == model.KindProcess || outcome.GetKind() == model.KindDeadLetter
 	for n, durable := range job.ScanStages() {
 		done := durable.DoneRanges.PositionCount
 		recordsIn := durable.CumulativeTotals().Counters.GetRecordsIn()
 		recordsOut := durable.Counters.GetRecordsOut()
-		includesOutcome := finishesRange && n == int(outcome.GetRange().GetStage())
+		includesOutcome := finishesRange(outcome) && n == int(outcome.GetRange().GetStage())
 		if includesOutcome {
 			done += model.Position(outcome.Range.To - outcome.Range.From)
 			recordsIn += outcome.Counters.GetRecordsIn()
@@ -278,6 +277,11 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 		totalRecords += recordsIn
 	}
 	return limit.AllowedCount(float64(totalRecords)) + uint64(skippedDownstream)
+}
+
+// finishesRange reports whether a successful outcome has processed or dead-lettered its range. It is false for nil.
+func finishesRange(outcome *workpb.Outcome) bool {
+	return outcome.GetKind() == model.KindProcess || outcome.GetKind() == model.KindDeadLetter
 }
 
 // badRecordSearchLimit returns the number of bad records at which a job with a percentage limit stops searching for

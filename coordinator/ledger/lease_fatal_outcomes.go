@@ -63,11 +63,24 @@ func hasValidCuts(outcome *workpb.Outcome) bool {
 // that explains the failure. Otherwise it returns nil.
 func (j *job) checkBadRecordLimit(outcome *workpb.Outcome) *pb.Note {
 	bad := j.badRecordCount() + j.badRecordsAddedBy(outcome)
-	exceedsLimit := bad > 0 && uint64(bad) > j.openStageAt(int(outcome.Range.Stage)).maxBadRecords(outcome)
-	if exceedsLimit && !j.ContinuesAfterFailedInvocations() {
+	if bad == 0 || j.ContinuesAfterFailedInvocations() {
+		return nil
+	}
+	stage := j.openStageAt(int(outcome.Range.Stage))
+	if uint64(bad) > stage.maxBadRecords(outcome) || stage.completesConsumerOverLimit(outcome) {
 		return tooManyBadRecordsNote(bad, j.BadRecordLimit())
 	}
 	return nil
+}
+
+// completesConsumerOverLimit reports whether an outcome completes a later stage of its pipeline that has more bad
+// records than the job's percentage allows.
+func (s *stage) completesConsumerOverLimit(outcome *workpb.Outcome) bool {
+	isOverLimit := func(completed *stage) bool {
+		skipped := uint64(completed.durable.Counters.GetRecordsSkipped())
+		return completed != s && skipped > completed.pipelineBadRecordAllowance(outcome)
+	}
+	return s.job.BadRecordLimit().MaxFraction > 0 && slices.ContainsFunc(s.stagesCompletedBy(outcome), isOverLimit)
 }
 
 // checkQueryColumns checks a query over a function's results, whose columns are not declared and so become known only
@@ -86,10 +99,9 @@ func (s *stage) checkQueryColumns(outcome *workpb.Outcome) *pb.Note {
 // checkMisspelledColumns returns a note if the outcome completes a query that uses a column which never appeared in the
 // input. Otherwise it returns nil.
 func (s *stage) checkMisspelledColumns(outcome *workpb.Outcome) *pb.Note {
-	r := model.RangeFromProto(outcome.Range)
 	durable := s.durable
-	completesStage := durable.DoneRanges.PositionCount+r.To-r.From == durable.PositionCount && !durable.InputStillGrowing
-	if !completesStage || s.job.ProgressBeforeRetry != nil {
+	completed := s.stagesCompletedBy(outcome)
+	if len(completed) == 0 || s.job.ProgressBeforeRetry != nil {
 		return nil
 	}
 
@@ -99,6 +111,9 @@ func (s *stage) checkMisspelledColumns(outcome *workpb.Outcome) *pb.Note {
 		if other != durable && other.IsComplete() {
 			notes = slices.Concat(notes, other.Counters.GetNotes())
 		}
+	}
+	for _, consumer := range completed[1:] {
+		notes = slices.Concat(notes, consumer.durable.Counters.GetNotes())
 	}
 	return note.FindUnknownColumnError(notes)
 }

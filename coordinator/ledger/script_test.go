@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/resources"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -597,6 +598,9 @@ func (h *harness) buildOutcome(a scriptCommand, name string) *workpb.Outcome {
 	// The batch has stopped early. If the script also gives "why", the record at the stop has failed.
 	if a.named["stop"] != "" {
 		o.EarlyStop, o.Failure = &workpb.EarlyStop{Position: a.intArg("stop"), FailedTo: a.intArg("stop") + 1, Failure: o.Failure}, nil
+	}
+	if column := a.named["absent"]; column != "" {
+		o.Counters.Notes = []*pb.Note{note.NewColumnReport("query", "id", note.ObservedColumnTypes{column: note.TypeAbsent}, nil)}
 	}
 	o.InputName = a.named["input"]
 	switch call := parseCallItem(a); {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -111,6 +112,32 @@ func (j *job) stagesCompletedAlongWith(ended *stage) []*stage {
 	return slices.DeleteFunc(slices.Clone(j.openStages), func(other *stage) bool { return !other.durable.IsComplete() })
 }
 
+// stagesCompletedBy returns the stages that an outcome of this stage will complete when it is logged. A producer's last
+// outcome also completes each following consumer that has caught up and gets no further record. Such a consumer has no
+// last outcome of its own, so whatever is checked at the end of a stage must be checked for all of these.
+func (s *stage) stagesCompletedBy(outcome *workpb.Outcome) []*stage {
+	r := model.RangeFromProto(outcome.Range)
+	isLastRange := s.durable.DoneRanges.PositionCount+r.To-r.From == s.durable.PositionCount
+	if !finishesRange(outcome) || !isLastRange || s.durable.InputStillGrowing {
+		return nil
+	}
+
+	completed := []*stage{s}
+	hasRecords := func(done state.OutputSpan) bool { return done.Value.GetRecords() > 0 }
+	if s.consumerStage() == nil || outcome.Output.GetRecords() > 0 || slices.ContainsFunc(s.durable.DoneRanges.List, hasRecords) {
+		return completed
+	}
+	for consumer := s.consumerStage(); consumer != nil && consumer.hasCaughtUp(); consumer = consumer.consumerStage() {
+		completed = append(completed, consumer)
+	}
+	return completed
+}
+
+// hasCaughtUp reports whether a consumer has processed all records that have entered its queue.
+func (s *stage) hasCaughtUp() bool {
+	return s.durable.DoneRanges.PositionCount == s.durable.PositionCount
+}
+
 // positionsPerCall returns the number of positions that one call of the user's code processes.
 func (s *stage) positionsPerCall() model.Position {
 	return model.Position(max(s.userCallTraits().GetPositions(), 1))
@@ -121,11 +148,6 @@ func (s *stage) positionsPerCall() model.Position {
 func (s *stage) roundDownToWholeCalls(from, to model.Position) model.Position {
 	if !s.durable.InputStillGrowing || to < s.durable.PositionCount || s.job.pendingFailure != nil {
 		return to
-	}
-	// Hold back one record, so that the stage has a final batch whose outcome triggers the check of the bad-record
-	// percentage.
-	if s.job.BadRecordLimit().MaxFraction > 0 {
-		to--
 	}
 	return to - (to-from)%s.positionsPerCall()
 }
@@ -230,13 +252,18 @@ func (j *job) workerGroupForScheduling(first *stage) *workerGroup {
 }
 
 // pipelineBadRecordAllowance returns how many records a stage may dead-letter under a percentage limit. The stages of a
-// pipeline share one limit.
-func (s *stage) pipelineBadRecordAllowance() uint64 {
+// pipeline share one limit. If outcome is not nil, its records are counted too.
+func (s *stage) pipelineBadRecordAllowance(outcome *workpb.Outcome) uint64 {
 	job := s.job
 	goodFraction := 1.0
 	for n := s.index - 1; job.IsPipelineProducer(n); n-- {
 		counters := job.Stages[n].Counters
-		goodFraction *= 1 - float64(counters.GetRecordsSkipped())/float64(max(counters.GetRecordsIn(), 1))
+		skipped, read := counters.GetRecordsSkipped(), counters.GetRecordsIn()
+		if n == int(outcome.GetRange().GetStage()) {
+			skipped += outcome.Counters.GetRecordsSkipped()
+			read += outcome.Counters.GetRecordsIn()
+		}
+		goodFraction *= 1 - float64(skipped)/float64(max(read, 1))
 	}
 
 	// Estimate how many records this stage would receive if the earlier stages had no bad records.

@@ -607,9 +607,10 @@ type JobStats struct {
 	// The mean time between the starts of the batches that read the input, since the job was last updated or
 	// resumed. It is absent until two such batches have started under the current leader.
 	DelayTime *durationpb.Duration `protobuf:"bytes,11,opt,name=delay_time,json=delayTime,proto3" json:"delay_time,omitempty"`
-	// The whole job's time so far.
+	// The whole job's time so far, including pauses.
 	Elapsed *durationpb.Duration `protobuf:"bytes,12,opt,name=elapsed,proto3" json:"elapsed,omitempty"`
-	// The estimated time left, from the speed so far; absent while unknown.
+	// The estimated time left, from the speed since the job started or was last updated. It is absent while
+	// it is unknown, or while a batch seems to hang.
 	Remaining *durationpb.Duration `protobuf:"bytes,13,opt,name=remaining,proto3" json:"remaining,omitempty"`
 	// The first bad records that were skipped, at most 20.
 	Skipped []*BadRecord `protobuf:"bytes,14,rep,name=skipped,proto3" json:"skipped,omitempty"`
@@ -635,8 +636,13 @@ type JobStats struct {
 	// the batches that were running at that time, and can't count those that it runs again, so `retries`
 	// and counters.records_repeated are then lower bounds.
 	SpansFailover bool `protobuf:"varint,24,opt,name=spans_failover,json=spansFailover,proto3" json:"spans_failover,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// True if the job has not ended and has no batch on a worker. It is false during the delay between two
+	// batches, which is part of the job's normal work.
+	Waiting bool `protobuf:"varint,25,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	// The speed at which a finite job reads its input, over the same period as Items.per_second.
+	BytesPerSecond float64 `protobuf:"fixed64,26,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *JobStats) Reset() {
@@ -837,6 +843,20 @@ func (x *JobStats) GetSpansFailover() bool {
 	return false
 }
 
+func (x *JobStats) GetWaiting() bool {
+	if x != nil {
+		return x.Waiting
+	}
+	return false
+}
+
+func (x *JobStats) GetBytesPerSecond() float64 {
+	if x != nil {
+		return x.BytesPerSecond
+	}
+	return 0
+}
+
 // SlowReason is one answer to "why is it slow?".
 type SlowReason struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -909,7 +929,10 @@ type Items struct {
 	// The items that are done or sent to the dead letters.
 	Done int64 `protobuf:"varint,2,opt,name=done,proto3" json:"done,omitempty"`
 	// The number of all items; 0 if unknown.
-	Total         int64 `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
+	Total int64 `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
+	// The job's recent speed, or its mean speed once it has ended; 0 while it is paused. Pauses, `start_after`
+	// and time without a coordinator don't count.
+	PerSecond     float64 `protobuf:"fixed64,4,opt,name=per_second,json=perSecond,proto3" json:"per_second,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -965,11 +988,18 @@ func (x *Items) GetTotal() int64 {
 	return 0
 }
 
+func (x *Items) GetPerSecond() float64 {
+	if x != nil {
+		return x.PerSecond
+	}
+	return 0
+}
+
 // SlotTime breaks down how a job's time on worker slots was spent. Using two slots for one second
 // counts as two seconds.
 type SlotTime struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Attempts whose results were accepted, excluding the time counted in `link`.
+	// Attempts whose results were accepted, excluding the time counted in `link` and `loading`.
 	Useful *durationpb.Duration `protobuf:"bytes,1,opt,name=useful,proto3" json:"useful,omitempty"`
 	// Failed attempts whose batches were retried unchanged.
 	Retried *durationpb.Duration `protobuf:"bytes,2,opt,name=retried,proto3" json:"retried,omitempty"`
@@ -983,7 +1013,9 @@ type SlotTime struct {
 	// Idle slots of the cluster while the job ran.
 	Idle *durationpb.Duration `protobuf:"bytes,6,opt,name=idle,proto3" json:"idle,omitempty"`
 	// The time that accepted attempts spent waiting for the network.
-	Link          *durationpb.Duration `protobuf:"bytes,7,opt,name=link,proto3" json:"link,omitempty"`
+	Link *durationpb.Duration `protobuf:"bytes,7,opt,name=link,proto3" json:"link,omitempty"`
+	// The time that accepted attempts spent waiting for a process to start and load the job's code or model.
+	Loading       *durationpb.Duration `protobuf:"bytes,8,opt,name=loading,proto3" json:"loading,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1063,6 +1095,13 @@ func (x *SlotTime) GetIdle() *durationpb.Duration {
 func (x *SlotTime) GetLink() *durationpb.Duration {
 	if x != nil {
 		return x.Link
+	}
+	return nil
+}
+
+func (x *SlotTime) GetLoading() *durationpb.Duration {
+	if x != nil {
+		return x.Loading
 	}
 	return nil
 }
@@ -4808,7 +4847,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x12needs_confirmation\x18\b \x01(\bR\x11needsConfirmation\x12!\n" +
 	"\fleaves_input\x18\t \x01(\bR\vleavesInput\x12\x1b\n" +
 	"\tkeeps_job\x18\n" +
-	" \x01(\bR\bkeepsJob\"\x91\b\n" +
+	" \x01(\bR\bkeepsJob\"\xd5\b\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +
@@ -4836,16 +4875,20 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\areasons\x18\x15 \x03(\v2\x17.millrace.v1.SlowReasonR\areasons\x121\n" +
 	"\x06stream\x18\x16 \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\x127\n" +
 	"\bprograms\x18\x17 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\x12%\n" +
-	"\x0espans_failover\x18\x18 \x01(\bR\rspansFailover\"R\n" +
+	"\x0espans_failover\x18\x18 \x01(\bR\rspansFailover\x12\x18\n" +
+	"\awaiting\x18\x19 \x01(\bR\awaiting\x12(\n" +
+	"\x10bytes_per_second\x18\x1a \x01(\x01R\x0ebytesPerSecond\"R\n" +
 	"\n" +
 	"SlowReason\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
 	"\afinding\x18\x02 \x01(\tR\afinding\x12\x16\n" +
-	"\x06advice\x18\x03 \x01(\tR\x06advice\"E\n" +
+	"\x06advice\x18\x03 \x01(\tR\x06advice\"d\n" +
 	"\x05Items\x12\x12\n" +
 	"\x04unit\x18\x01 \x01(\tR\x04unit\x12\x12\n" +
 	"\x04done\x18\x02 \x01(\x03R\x04done\x12\x14\n" +
-	"\x05total\x18\x03 \x01(\x03R\x05total\"\xf7\x02\n" +
+	"\x05total\x18\x03 \x01(\x03R\x05total\x12\x1d\n" +
+	"\n" +
+	"per_second\x18\x04 \x01(\x01R\tperSecond\"\xac\x03\n" +
 	"\bSlotTime\x121\n" +
 	"\x06useful\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06useful\x123\n" +
 	"\aretried\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\aretried\x125\n" +
@@ -4855,7 +4898,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"speculated\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
 	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12-\n" +
-	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\"\xc4\x03\n" +
+	"\x04link\x18\a \x01(\v2\x19.google.protobuf.DurationR\x04link\x123\n" +
+	"\aloading\x18\b \x01(\v2\x19.google.protobuf.DurationR\aloading\"\xc4\x03\n" +
 	"\x10SubmitJobRequest\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
@@ -5298,102 +5342,103 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	69, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
 	69, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
 	69, // 28: millrace.v1.SlotTime.link:type_name -> google.protobuf.Duration
-	73, // 29: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	69, // 30: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	56, // 31: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	66, // 32: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	74, // 33: millrace.v1.SubmitJobRequest.client_options:type_name -> google.protobuf.Any
-	69, // 34: millrace.v1.SubmitJobRequest.wait:type_name -> google.protobuf.Duration
-	2,  // 35: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	50, // 36: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	35, // 37: millrace.v1.SubmitJobResponse.result_header:type_name -> millrace.v1.ResultHeader
-	2,  // 38: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	50, // 39: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	2,  // 40: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
-	2,  // 41: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
-	0,  // 42: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
-	2,  // 43: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
-	2,  // 44: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
-	2,  // 45: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	73, // 46: millrace.v1.UpdateJobRequest.changes:type_name -> millrace.v1.JobSpec
-	75, // 47: millrace.v1.UpdateJobRequest.update_mask:type_name -> google.protobuf.FieldMask
-	2,  // 48: millrace.v1.UpdateJobResponse.job:type_name -> millrace.v1.Job
-	2,  // 49: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	2,  // 50: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	76, // 51: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	55, // 52: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	69, // 53: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	69, // 54: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	69, // 55: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	35, // 56: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	77, // 57: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	57, // 58: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	66, // 59: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
-	40, // 60: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
-	78, // 61: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	73, // 62: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
-	61, // 63: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
-	62, // 64: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
-	56, // 65: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
-	73, // 66: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
-	2,  // 67: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	53, // 68: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	54, // 69: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	66, // 70: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	63, // 71: millrace.v1.CallRequest.worker_labels:type_name -> millrace.v1.CallRequest.WorkerLabelsEntry
-	1,  // 72: millrace.v1.CallRequest.encoding:type_name -> millrace.v1.ValueEncoding
-	60, // 73: millrace.v1.CallResponse.outcomes:type_name -> millrace.v1.CallOutcome
-	64, // 74: millrace.v1.CallOutcome.failure:type_name -> millrace.v1.Failure
-	1,  // 75: millrace.v1.CallOutcome.encoding:type_name -> millrace.v1.ValueEncoding
-	8,  // 76: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	10, // 77: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	12, // 78: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	14, // 79: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	16, // 80: millrace.v1.JobService.Append:input_type -> millrace.v1.AppendRequest
-	18, // 81: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	20, // 82: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	22, // 83: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	24, // 84: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	28, // 85: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	30, // 86: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	26, // 87: millrace.v1.JobService.UpdateJob:input_type -> millrace.v1.UpdateJobRequest
-	33, // 88: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	36, // 89: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	45, // 90: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	47, // 91: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	49, // 92: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	51, // 93: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	38, // 94: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
-	41, // 95: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
-	43, // 96: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
-	58, // 97: millrace.v1.JobService.Call:input_type -> millrace.v1.CallRequest
-	9,  // 98: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	11, // 99: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	13, // 100: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	15, // 101: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	17, // 102: millrace.v1.JobService.Append:output_type -> millrace.v1.AppendResponse
-	19, // 103: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	21, // 104: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	23, // 105: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	25, // 106: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	29, // 107: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	31, // 108: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	27, // 109: millrace.v1.JobService.UpdateJob:output_type -> millrace.v1.UpdateJobResponse
-	34, // 110: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	37, // 111: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	46, // 112: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	48, // 113: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	50, // 114: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	52, // 115: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	39, // 116: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
-	42, // 117: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
-	44, // 118: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
-	59, // 119: millrace.v1.JobService.Call:output_type -> millrace.v1.CallResponse
-	98, // [98:120] is the sub-list for method output_type
-	76, // [76:98] is the sub-list for method input_type
-	76, // [76:76] is the sub-list for extension type_name
-	76, // [76:76] is the sub-list for extension extendee
-	0,  // [0:76] is the sub-list for field type_name
+	69, // 29: millrace.v1.SlotTime.loading:type_name -> google.protobuf.Duration
+	73, // 30: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	69, // 31: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	56, // 32: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	66, // 33: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	74, // 34: millrace.v1.SubmitJobRequest.client_options:type_name -> google.protobuf.Any
+	69, // 35: millrace.v1.SubmitJobRequest.wait:type_name -> google.protobuf.Duration
+	2,  // 36: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
+	50, // 37: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	35, // 38: millrace.v1.SubmitJobResponse.result_header:type_name -> millrace.v1.ResultHeader
+	2,  // 39: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
+	50, // 40: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	2,  // 41: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
+	2,  // 42: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
+	0,  // 43: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
+	2,  // 44: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
+	2,  // 45: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
+	2,  // 46: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
+	73, // 47: millrace.v1.UpdateJobRequest.changes:type_name -> millrace.v1.JobSpec
+	75, // 48: millrace.v1.UpdateJobRequest.update_mask:type_name -> google.protobuf.FieldMask
+	2,  // 49: millrace.v1.UpdateJobResponse.job:type_name -> millrace.v1.Job
+	2,  // 50: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	2,  // 51: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	76, // 52: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	55, // 53: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	69, // 54: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	69, // 55: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	69, // 56: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	35, // 57: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	77, // 58: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	57, // 59: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	66, // 60: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
+	40, // 61: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
+	78, // 62: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	73, // 63: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
+	61, // 64: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
+	62, // 65: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
+	56, // 66: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
+	73, // 67: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
+	2,  // 68: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	53, // 69: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	54, // 70: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	66, // 71: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	63, // 72: millrace.v1.CallRequest.worker_labels:type_name -> millrace.v1.CallRequest.WorkerLabelsEntry
+	1,  // 73: millrace.v1.CallRequest.encoding:type_name -> millrace.v1.ValueEncoding
+	60, // 74: millrace.v1.CallResponse.outcomes:type_name -> millrace.v1.CallOutcome
+	64, // 75: millrace.v1.CallOutcome.failure:type_name -> millrace.v1.Failure
+	1,  // 76: millrace.v1.CallOutcome.encoding:type_name -> millrace.v1.ValueEncoding
+	8,  // 77: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	10, // 78: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	12, // 79: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	14, // 80: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	16, // 81: millrace.v1.JobService.Append:input_type -> millrace.v1.AppendRequest
+	18, // 82: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	20, // 83: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	22, // 84: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	24, // 85: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	28, // 86: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	30, // 87: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	26, // 88: millrace.v1.JobService.UpdateJob:input_type -> millrace.v1.UpdateJobRequest
+	33, // 89: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	36, // 90: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	45, // 91: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	47, // 92: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	49, // 93: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	51, // 94: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	38, // 95: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
+	41, // 96: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
+	43, // 97: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
+	58, // 98: millrace.v1.JobService.Call:input_type -> millrace.v1.CallRequest
+	9,  // 99: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	11, // 100: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	13, // 101: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	15, // 102: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	17, // 103: millrace.v1.JobService.Append:output_type -> millrace.v1.AppendResponse
+	19, // 104: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	21, // 105: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	23, // 106: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	25, // 107: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	29, // 108: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	31, // 109: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	27, // 110: millrace.v1.JobService.UpdateJob:output_type -> millrace.v1.UpdateJobResponse
+	34, // 111: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	37, // 112: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	46, // 113: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	48, // 114: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	50, // 115: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	52, // 116: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	39, // 117: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
+	42, // 118: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
+	44, // 119: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
+	59, // 120: millrace.v1.JobService.Call:output_type -> millrace.v1.CallResponse
+	99, // [99:121] is the sub-list for method output_type
+	77, // [77:99] is the sub-list for method input_type
+	77, // [77:77] is the sub-list for extension type_name
+	77, // [77:77] is the sub-list for extension extendee
+	0,  // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }

@@ -1380,9 +1380,11 @@ type StreamStatus struct {
 	// The memory used by the state of those keys.
 	StateBytes int64 `protobuf:"varint,21,opt,name=state_bytes,json=stateBytes,proto3" json:"state_bytes,omitempty"`
 	// The latest change of wanted_slots; absent if there has been none since the stream's driver started.
-	SlotChange    *SlotChange `protobuf:"bytes,22,opt,name=slot_change,json=slotChange,proto3" json:"slot_change,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SlotChange *SlotChange `protobuf:"bytes,22,opt,name=slot_change,json=slotChange,proto3" json:"slot_change,omitempty"`
+	// The speed over about the last five seconds. Clients receive it in Items.per_second too.
+	RecordsPerSecond float64 `protobuf:"fixed64,23,opt,name=records_per_second,json=recordsPerSecond,proto3" json:"records_per_second,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *StreamStatus) Reset() {
@@ -1546,6 +1548,13 @@ func (x *StreamStatus) GetSlotChange() *SlotChange {
 		return x.SlotChange
 	}
 	return nil
+}
+
+func (x *StreamStatus) GetRecordsPerSecond() float64 {
+	if x != nil {
+		return x.RecordsPerSecond
+	}
+	return 0
 }
 
 // SlotChange describes when and why a stream changed the number of slots that it requests.
@@ -1846,7 +1855,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\rR\x05stage\x12\x12\n" +
 	"\x04from\x18\x03 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x04 \x01(\x03R\x02to\"\xfe\x06\n" +
+	"\x02to\x18\x04 \x01(\x03R\x02to\"\xac\a\n" +
 	"\fStreamStatus\x12+\n" +
 	"\x03lag\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03lag\x121\n" +
 	"\x06target\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06target\x128\n" +
@@ -1876,7 +1885,8 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\vstate_bytes\x18\x15 \x01(\x03R\n" +
 	"stateBytes\x128\n" +
 	"\vslot_change\x18\x16 \x01(\v2\x17.millrace.v1.SlotChangeR\n" +
-	"slotChangeJ\x04\b\a\x10\bJ\x04\b\b\x10\tJ\x04\b\t\x10\n" +
+	"slotChange\x12,\n" +
+	"\x12records_per_second\x18\x17 \x01(\x01R\x10recordsPerSecondJ\x04\b\a\x10\bJ\x04\b\b\x10\tJ\x04\b\t\x10\n" +
 	"\"\xad\x01\n" +
 	"\n" +
 	"SlotChange\x12.\n" +

@@ -664,7 +664,9 @@ type TermBegan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Term  uint64                 `protobuf:"varint,1,opt,name=term" json:"term,omitempty"`
 	// The random part of the IDs of the jobs that are submitted in this term; 0 for none.
-	JobIdSalt     uint32 `protobuf:"fixed32,2,opt,name=job_id_salt,json=jobIdSalt" json:"job_id_salt,omitempty"`
+	JobIdSalt uint32 `protobuf:"fixed32,2,opt,name=job_id_salt,json=jobIdSalt" json:"job_id_salt,omitempty"`
+	// When the term began; 0 in the logs of earlier versions.
+	At            int64 `protobuf:"varint,3,opt,name=at" json:"at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -709,6 +711,13 @@ func (x *TermBegan) GetTerm() uint64 {
 func (x *TermBegan) GetJobIdSalt() uint32 {
 	if x != nil {
 		return x.JobIdSalt
+	}
+	return 0
+}
+
+func (x *TermBegan) GetAt() int64 {
+	if x != nil {
+		return x.At
 	}
 	return 0
 }
@@ -4169,10 +4178,11 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\vresult_held\x18\" \x01(\v2\x1d.millrace.facts.v1.ResultHeldH\x00R\n" +
 	"resultHeld\x12Y\n" +
 	"\x14held_results_dropped\x18# \x01(\v2%.millrace.facts.v1.HeldResultsDroppedH\x00R\x12heldResultsDroppedB\b\n" +
-	"\x06change\"?\n" +
+	"\x06change\"O\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x1e\n" +
-	"\vjob_id_salt\x18\x02 \x01(\aR\tjobIdSalt\"Q\n" +
+	"\vjob_id_salt\x18\x02 \x01(\aR\tjobIdSalt\x12\x0e\n" +
+	"\x02at\x18\x03 \x01(\x03R\x02at\"Q\n" +
 	"\fWorkerJoined\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
 	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\")\n" +

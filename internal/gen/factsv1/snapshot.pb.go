@@ -505,6 +505,9 @@ type Job struct {
 	ResultOutputsRead  int64                `protobuf:"varint,20,opt,name=result_outputs_read,json=resultOutputsRead" json:"result_outputs_read,omitempty"`
 	WorkerCrashCount   uint32               `protobuf:"varint,38,opt,name=worker_crash_count,json=workerCrashCount" json:"worker_crash_count,omitempty"`
 	SpansTerms         bool                 `protobuf:"varint,70,opt,name=spans_terms,json=spansTerms" json:"spans_terms,omitempty"`
+	LastActiveAt       int64                `protobuf:"varint,72,opt,name=last_active_at,json=lastActiveAt" json:"last_active_at,omitempty"`
+	OutageTime         int64                `protobuf:"varint,73,opt,name=outage_time,json=outageTime" json:"outage_time,omitempty"`
+	OutageCount        int64                `protobuf:"varint,74,opt,name=outage_count,json=outageCount" json:"outage_count,omitempty"`
 	Warnings           []*millracev1.Note   `protobuf:"bytes,71,rep,name=warnings" json:"warnings,omitempty"`
 	// Bad records.
 	UnreadableRecordReports []*millracev1.Failure `protobuf:"bytes,21,rep,name=unreadable_record_reports,json=unreadableRecordReports" json:"unreadable_record_reports,omitempty"`
@@ -733,6 +736,27 @@ func (x *Job) GetSpansTerms() bool {
 		return x.SpansTerms
 	}
 	return false
+}
+
+func (x *Job) GetLastActiveAt() int64 {
+	if x != nil {
+		return x.LastActiveAt
+	}
+	return 0
+}
+
+func (x *Job) GetOutageTime() int64 {
+	if x != nil {
+		return x.OutageTime
+	}
+	return 0
+}
+
+func (x *Job) GetOutageCount() int64 {
+	if x != nil {
+		return x.OutageCount
+	}
+	return 0
 }
 
 func (x *Job) GetWarnings() []*millracev1.Note {
@@ -1919,7 +1943,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	" \x01(\tR\trequestId\"V\n" +
 	"\x11WorkerCertificate\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
-	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\x88\x15\n" +
+	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\xf2\x15\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12:\n" +
@@ -1946,7 +1970,11 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x13result_outputs_read\x18\x14 \x01(\x03R\x11resultOutputsRead\x12,\n" +
 	"\x12worker_crash_count\x18& \x01(\rR\x10workerCrashCount\x12\x1f\n" +
 	"\vspans_terms\x18F \x01(\bR\n" +
-	"spansTerms\x12-\n" +
+	"spansTerms\x12$\n" +
+	"\x0elast_active_at\x18H \x01(\x03R\flastActiveAt\x12\x1f\n" +
+	"\voutage_time\x18I \x01(\x03R\n" +
+	"outageTime\x12!\n" +
+	"\foutage_count\x18J \x01(\x03R\voutageCount\x12-\n" +
 	"\bwarnings\x18G \x03(\v2\x11.millrace.v1.NoteR\bwarnings\x12P\n" +
 	"\x19unreadable_record_reports\x18\x15 \x03(\v2\x14.millrace.v1.FailureR\x17unreadableRecordReports\x12H\n" +
 	"\x15failed_record_reports\x18\x16 \x03(\v2\x14.millrace.v1.FailureR\x13failedRecordReports\x12;\n" +

@@ -124,7 +124,7 @@ class JobBookmark(_message.Message):
     def __init__(self, id: _Optional[str] = ..., commit: _Optional[str] = ..., receipt: _Optional[bytes] = ..., nothing_new: bool = ..., replaces_result: bool = ..., starts_over: bool = ..., replaced_commits: _Optional[_Iterable[str]] = ..., needs_confirmation: bool = ..., leaves_input: bool = ..., keeps_job: bool = ...) -> None: ...
 
 class JobStats(_message.Message):
-    __slots__ = ("batches_done", "batches_running", "positions_done", "positions_total", "counters", "retries", "wasted", "batch_records", "batch_time", "records_per_second", "delay_time", "elapsed", "remaining", "skipped", "merges", "slot_time", "status", "items", "slow", "retrying", "reasons", "stream", "programs", "spans_failover")
+    __slots__ = ("batches_done", "batches_running", "positions_done", "positions_total", "counters", "retries", "wasted", "batch_records", "batch_time", "records_per_second", "delay_time", "elapsed", "remaining", "skipped", "merges", "slot_time", "status", "items", "slow", "retrying", "reasons", "stream", "programs", "spans_failover", "waiting", "bytes_per_second")
     BATCHES_DONE_FIELD_NUMBER: _ClassVar[int]
     BATCHES_RUNNING_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_DONE_FIELD_NUMBER: _ClassVar[int]
@@ -149,6 +149,8 @@ class JobStats(_message.Message):
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PROGRAMS_FIELD_NUMBER: _ClassVar[int]
     SPANS_FAILOVER_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     batches_done: int
     batches_running: int
     positions_done: int
@@ -173,7 +175,9 @@ class JobStats(_message.Message):
     stream: _status_pb2.StreamStatus
     programs: _containers.RepeatedCompositeFieldContainer[_status_pb2.RunningProgram]
     spans_failover: bool
-    def __init__(self, batches_done: _Optional[int] = ..., batches_running: _Optional[int] = ..., positions_done: _Optional[int] = ..., positions_total: _Optional[int] = ..., counters: _Optional[_Union[_status_pb2.Counters, _Mapping]] = ..., retries: _Optional[int] = ..., wasted: _Optional[int] = ..., batch_records: _Optional[float] = ..., batch_time: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., records_per_second: _Optional[float] = ..., delay_time: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., elapsed: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., skipped: _Optional[_Iterable[_Union[_status_pb2.BadRecord, _Mapping]]] = ..., merges: _Optional[int] = ..., slot_time: _Optional[_Union[SlotTime, _Mapping]] = ..., status: _Optional[str] = ..., items: _Optional[_Union[Items, _Mapping]] = ..., slow: _Optional[_Iterable[_Union[RunningBatch, _Mapping]]] = ..., retrying: _Optional[str] = ..., reasons: _Optional[_Iterable[_Union[SlowReason, _Mapping]]] = ..., stream: _Optional[_Union[_status_pb2.StreamStatus, _Mapping]] = ..., programs: _Optional[_Iterable[_Union[_status_pb2.RunningProgram, _Mapping]]] = ..., spans_failover: bool = ...) -> None: ...
+    waiting: bool
+    bytes_per_second: float
+    def __init__(self, batches_done: _Optional[int] = ..., batches_running: _Optional[int] = ..., positions_done: _Optional[int] = ..., positions_total: _Optional[int] = ..., counters: _Optional[_Union[_status_pb2.Counters, _Mapping]] = ..., retries: _Optional[int] = ..., wasted: _Optional[int] = ..., batch_records: _Optional[float] = ..., batch_time: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., records_per_second: _Optional[float] = ..., delay_time: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., elapsed: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., skipped: _Optional[_Iterable[_Union[_status_pb2.BadRecord, _Mapping]]] = ..., merges: _Optional[int] = ..., slot_time: _Optional[_Union[SlotTime, _Mapping]] = ..., status: _Optional[str] = ..., items: _Optional[_Union[Items, _Mapping]] = ..., slow: _Optional[_Iterable[_Union[RunningBatch, _Mapping]]] = ..., retrying: _Optional[str] = ..., reasons: _Optional[_Iterable[_Union[SlowReason, _Mapping]]] = ..., stream: _Optional[_Union[_status_pb2.StreamStatus, _Mapping]] = ..., programs: _Optional[_Iterable[_Union[_status_pb2.RunningProgram, _Mapping]]] = ..., spans_failover: bool = ..., waiting: bool = ..., bytes_per_second: _Optional[float] = ...) -> None: ...
 
 class SlowReason(_message.Message):
     __slots__ = ("kind", "finding", "advice")
@@ -186,17 +190,19 @@ class SlowReason(_message.Message):
     def __init__(self, kind: _Optional[str] = ..., finding: _Optional[str] = ..., advice: _Optional[str] = ...) -> None: ...
 
 class Items(_message.Message):
-    __slots__ = ("unit", "done", "total")
+    __slots__ = ("unit", "done", "total", "per_second")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
+    PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     unit: str
     done: int
     total: int
-    def __init__(self, unit: _Optional[str] = ..., done: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
+    per_second: float
+    def __init__(self, unit: _Optional[str] = ..., done: _Optional[int] = ..., total: _Optional[int] = ..., per_second: _Optional[float] = ...) -> None: ...
 
 class SlotTime(_message.Message):
-    __slots__ = ("useful", "retried", "bisected", "speculated", "refused", "idle", "link")
+    __slots__ = ("useful", "retried", "bisected", "speculated", "refused", "idle", "link", "loading")
     USEFUL_FIELD_NUMBER: _ClassVar[int]
     RETRIED_FIELD_NUMBER: _ClassVar[int]
     BISECTED_FIELD_NUMBER: _ClassVar[int]
@@ -204,6 +210,7 @@ class SlotTime(_message.Message):
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     IDLE_FIELD_NUMBER: _ClassVar[int]
     LINK_FIELD_NUMBER: _ClassVar[int]
+    LOADING_FIELD_NUMBER: _ClassVar[int]
     useful: _duration_pb2.Duration
     retried: _duration_pb2.Duration
     bisected: _duration_pb2.Duration
@@ -211,7 +218,8 @@ class SlotTime(_message.Message):
     refused: _duration_pb2.Duration
     idle: _duration_pb2.Duration
     link: _duration_pb2.Duration
-    def __init__(self, useful: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retried: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., bisected: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., speculated: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., refused: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., link: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    loading: _duration_pb2.Duration
+    def __init__(self, useful: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retried: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., bisected: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., speculated: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., refused: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., link: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., loading: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class SubmitJobRequest(_message.Message):
     __slots__ = ("spec", "key", "plan_only", "keep_for", "user", "uploads", "replaces", "finish_by", "client_options", "request_id", "wait")

@@ -271,7 +271,7 @@ class Range(_message.Message):
     def __init__(self, job: _Optional[int] = ..., stage: _Optional[int] = ..., to: _Optional[int] = ..., **kwargs) -> None: ...
 
 class StreamStatus(_message.Message):
-    __slots__ = ("lag", "target", "watermark", "held_back_by", "late_records", "checkpoint", "partitions", "windows", "wanted_slots", "executors", "limit", "bad_records", "notes", "visible", "wanted_records", "wanted_delay", "state_keys", "state_bytes", "slot_change")
+    __slots__ = ("lag", "target", "watermark", "held_back_by", "late_records", "checkpoint", "partitions", "windows", "wanted_slots", "executors", "limit", "bad_records", "notes", "visible", "wanted_records", "wanted_delay", "state_keys", "state_bytes", "slot_change", "records_per_second")
     LAG_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
     WATERMARK_FIELD_NUMBER: _ClassVar[int]
@@ -291,6 +291,7 @@ class StreamStatus(_message.Message):
     STATE_KEYS_FIELD_NUMBER: _ClassVar[int]
     STATE_BYTES_FIELD_NUMBER: _ClassVar[int]
     SLOT_CHANGE_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     lag: _duration_pb2.Duration
     target: _duration_pb2.Duration
     watermark: _timestamp_pb2.Timestamp
@@ -310,7 +311,8 @@ class StreamStatus(_message.Message):
     state_keys: int
     state_bytes: int
     slot_change: SlotChange
-    def __init__(self, lag: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., target: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., watermark: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., held_back_by: _Optional[str] = ..., late_records: _Optional[int] = ..., checkpoint: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[StreamPartition, _Mapping]]] = ..., windows: _Optional[_Iterable[_Union[ClosedWindow, _Mapping]]] = ..., wanted_slots: _Optional[int] = ..., executors: _Optional[int] = ..., limit: _Optional[_Union[StreamLimit, str]] = ..., bad_records: _Optional[int] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ..., visible: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., wanted_records: _Optional[int] = ..., wanted_delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., state_keys: _Optional[int] = ..., state_bytes: _Optional[int] = ..., slot_change: _Optional[_Union[SlotChange, _Mapping]] = ...) -> None: ...
+    records_per_second: float
+    def __init__(self, lag: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., target: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., watermark: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., held_back_by: _Optional[str] = ..., late_records: _Optional[int] = ..., checkpoint: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[StreamPartition, _Mapping]]] = ..., windows: _Optional[_Iterable[_Union[ClosedWindow, _Mapping]]] = ..., wanted_slots: _Optional[int] = ..., executors: _Optional[int] = ..., limit: _Optional[_Union[StreamLimit, str]] = ..., bad_records: _Optional[int] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ..., visible: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., wanted_records: _Optional[int] = ..., wanted_delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., state_keys: _Optional[int] = ..., state_bytes: _Optional[int] = ..., slot_change: _Optional[_Union[SlotChange, _Mapping]] = ..., records_per_second: _Optional[float] = ...) -> None: ...
 
 class SlotChange(_message.Message):
     __slots__ = ("time", "from_slots", "to_slots", "reason")

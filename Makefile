@@ -25,7 +25,7 @@ demo $(TEST_TARGETS): export GOFLAGS := $(shell go env GOFLAGS 2>/dev/null) $(TE
 $(TEST_TARGETS): export PATH := $(PATH):$(HOME)/.cache/millrace/tools/bin
 # Avoid UTC, in which a time with a zone looks the same as one without.
 $(TEST_TARGETS): export TZ = America/St_Johns
-# Use the files of other projects' test suites if they are next to the checkout (see CONTRIBUTING.md).
+# Use the files of other projects' test suites if they are next to the checkout (see internal/tests/corpus).
 $(TEST_TARGETS): export TEST_CORPUS ?= $(realpath ../shared/data)
 # By default, every process with the race detector sleeps for a second when it exits.
 export GORACE ?= atexit_sleep_ms=0

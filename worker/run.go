@@ -67,12 +67,14 @@ type Config struct {
 //
 // When ctx ends, the worker drains: it takes no new batch, waits up to Config.DrainWithin for the running batches,
 // and cancels the rest, which other workers then run. An operator can drain it too, with `millrace workers drain`.
-// Run returns nil after a drain, when all functions have returned, and the worker's ports and temporary files are
-// gone. It returns an error if the worker can't start, or if the cluster refuses it.
+// Run returns nil after a drain, when the worker's ports and temporary files are gone. It returns an error if the worker
+// can't start, or if the cluster refuses it. A function that ignores its context is abandoned five seconds after that
+// context ends, which frees its slot, so the function may still be running when Run returns.
 //
-// Run doesn't read command-line arguments, install signal handlers or re-execute the program. This means that the
-// worker has no supervisor: a crash terminates the process, and a function that hangs keeps its slot and prevents
-// Run from returning.
+// Run doesn't read command-line arguments or install signal handlers, and the worker has no supervisor, so a crash
+// terminates the process. If Config.AllowCommands is set and the sandbox uses Landlock, each of a job's programs starts
+// through your own binary, which confines it during package initialization. Some of the binary's init functions may
+// therefore run again, but its main function doesn't.
 func Run(ctx context.Context, config Config, functions ...Function) error {
 	if config.Token == "" && len(config.Join) == 0 {
 		return errors.New("the worker has no cluster to join: set Token or Join in worker.Config")

@@ -7,8 +7,8 @@
 // share their jobs.
 //
 // Both sides of a connection verify the chain against the cluster's CA, and check the role. Host
-// names are not checked, because workers come and go on any address (see
-// docs/adr/0006-roles-not-host-names.md).
+// names are not checked, because workers come and go on any address, and would need
+// a new certificate at every start.
 package mtls
 
 import (

@@ -1,7 +1,7 @@
 // Package gossip lets coordinators and workers discover each other and detect failures, using
 // hashicorp/memberlist. It decides which address a member advertises, when a silent member is
 // suspect or dead, and which keys are valid. It doesn't act on a failure: the coordinator
-// combines gossip with the state of the worker's session (see docs/adr/0008-session-and-gossip-must-agree.md).
+// combines gossip with the state of the worker's session (see docs/design.md#failures).
 //
 // # Keys
 //

@@ -32,7 +32,7 @@ func TestFormats_BehaveAsRegistered(t *testing.T) {
 		t.Run(f.String(), func(t *testing.T) {
 			row := formats.Lookup(f)
 			if row.ID != f {
-				t.Fatal("it has no row: see CONTRIBUTING.md")
+				t.Fatal("it has no row: see docs/extending.md#add-a-format")
 			}
 			for _, foreign := range unsupportedFormats {
 				if slices.ContainsFunc(strings.Fields(foreign.extensions), func(ext string) bool { return FormatByExtension("a"+ext) == f }) {

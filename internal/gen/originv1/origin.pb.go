@@ -404,7 +404,7 @@ func (x *ReadFileRequest) GetLength() int64 {
 // ReadFileResponse is a chunk of the range.
 type ReadFileResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The next bytes of the range's compressed frames (docs/adr/0018-checked-frames.md).
+	// The next bytes of the range's compressed frames (see jobdata/frame.go).
 	Data []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
 	// As in File.
 	Executable    bool `protobuf:"varint,2,opt,name=executable,proto3" json:"executable,omitempty"`

@@ -1784,7 +1784,7 @@ func (x *PostponedRetry) GetBackoff() *durationpb.Duration {
 // Output is the output of one batch, or of several batches concatenated in source order.
 //
 // A batch's output is a sequence of frames; an empty frame ends it. Frames have checksums and may be
-// compressed (docs/adr/0018-checked-frames.md). For records, each frame is an Arrow Flight message
+// compressed (see jobdata/frame.go). For records, each frame is an Arrow Flight message
 // (FlightData). For bytes, each frame is a chunk.
 type Output struct {
 	state protoimpl.MessageState `protogen:"open.v1"`

@@ -1,6 +1,10 @@
 // Package corpus finds test files that come from other projects' test suites, and so are not in
 // this repository. The variable TEST_CORPUS names their folder, as an absolute path.
-// CONTRIBUTING.md lists what the folder holds.
+// Without it their tests skip, and with it a missing file is a failure. The folder contains:
+//
+//	1brc          the samples of gunnarmorling/1brc
+//	csv-spectrum  max-mapper/csv-spectrum
+//	parquet       the data of apache/parquet-testing
 package corpus
 
 import (

@@ -26,7 +26,7 @@ var (
 const stormTime = 90 * time.Second
 
 // With default flags, every job ends with an exact result despite random faults, unless the documentation predicts
-// its failure. CONTRIBUTING.md explains how to run this test.
+// its failure. The package comment explains how to run this test.
 func TestChaos_JobsEndExactlyUnderRandomFaults(t *testing.T) {
 	if *chaosTime == 0 {
 		t.Skip("SKIPPED: make chaos runs this test")

@@ -3,7 +3,63 @@
 // Package e2e tests Millrace as its users run it: as a real process, over real files, many of them damaged on
 // purpose. They check the exit status and the messages, and that no process or file is left behind.
 //
-// The tests that begin with quick always run. The others need LONG_TESTS=1.
+// The tests that begin with newQuickEnv always run. The others need LONG_TESTS=1, and three harnesses need root and
+// their own targets. Each of those targets accepts PROGRAM=/usr/bin/millrace to test another build.
+//
+// # Random faults
+//
+// The simulator doesn't run the code that dials, retries and transfers data. make chaos covers that code with real
+// processes on a virtual network: a leader, a standby, three workers and a client, with TLS and a store that only the
+// coordinators open. It needs ip, python3 and Linux 6.14 or later, whose fanotify can inject I/O errors.
+//
+//	make chaos DURATION=1h          start new rounds for an hour, from a random seed
+//	make chaos DURATION=1s SEED=42  repeat the one round whose seed is 42
+//
+// Each round starts a new cluster, and runs programs, uploads, a shuffle, a Python function and a stream through about
+// 90 seconds of faults in hosts, links, the store and a worker's input (see faultsByTarget). Faults come in waves of up
+// to three, and the cluster must recover after each wave. In most rounds, one worker also has a permanent fault.
+// Finally, the round submits one more job of each kind except the stream.
+//
+// Jobs use the default retry policy, and no command is repeated. Every job must succeed with exactly the result that
+// the test has computed, unless the documentation predicts its failure (see findPrediction). A job counts as stuck 15
+// minutes after the last wave, because a worker may need over two minutes to give up each broken transfer. The round
+// also fails if a leader is replaced although it has its store and a healthy worker. The run reports the share of calls
+// that succeeded during each kind of fault, but these shares depend on the machine's load and decide nothing.
+//
+// The run stops at the first round that fails, and prints its seed, its faults and the folder with its logs. A seed
+// determines the faults and the jobs, but not the timing of the processes, so you may need several tries to reproduce a
+// failure. Runs share no ports or folders, so you can start several at once. However, a machine that is too busy to
+// finish a TLS handshake in five seconds makes commands fail.
+//
+// # Large fleets
+//
+// Some problems appear only when many workers gossip and reconnect at once. make fleet therefore runs two coordinators
+// and 200 workers, each in its own network namespace. It needs iproute2, util-linux and about 12 GB of memory, and takes
+// about seven minutes on two cores. Run it on an otherwise idle machine, because the workers have a lower priority than
+// any other process.
+//
+//	make fleet RUN='Partition|Rack'  only the matching phases
+//	make fleet WORKERS=12            a smaller fleet
+//
+// The phase Grow adds the workers in waves, and measures their cost. KillWorkers, Partition, KillLeader and Drain then
+// each disturb a job on 100 workers, and Rack cuts off the leader together with two of 50.
+//
+// A phase fails if one of its waits exceeds two minutes, or if the machine has less than 2 GiB of memory left, and the
+// next phase then starts with new workers. A failed run keeps its logs in a folder that it names. All other files,
+// processes and network devices belong to private namespaces, so they vanish even if you kill the test.
+//
+// # Virtual hosts
+//
+// Most tests run as root on one kernel, so they cannot notice a unit that doesn't start, a file that users cannot read,
+// or data that a power cut destroys. make vm therefore boots three Debian guests, each with its own kernel, disk,
+// systemd and cgroup v2. It builds the Debian package and follows the installation guide as written. It then cuts the
+// guests' power during jobs, upgrades and removes the package, and runs the Compose file in a guest's Docker.
+//
+//	make vm RUN=PowerCut  the guide, and then only the matching cases
+//
+// The guests run under user-mode Linux, in a network namespace without a route outside, so the target needs x86-64 but
+// no KVM. The first run builds their disk in ~/.cache/millrace/vm. A power cut kills a guest's kernel and loses its page
+// cache. However, it keeps every write that has reached the virtual disk, so it doesn't model a disk's own cache.
 package e2e
 
 import (

@@ -10,6 +10,8 @@ package e2e
 //   - TestUpgrade_X calls forEachRelease, continues from the files, and checks the final result.
 //
 // The two share their jobs' definitions, which therefore must not change once they are recorded. Add a fixture instead.
+// Recording needs Linux and the servers of .ci/install all. Jobs in a fixture still expire, so submit them with
+// --keep 3650d, and test anything that expires sooner with a simulated clock, as coordinator/upgrade_test.go does.
 //
 // A release's fixture NAME is saved in testdata/releases/COMMIT/NAME. Git keeps neither permissions, modification times
 // nor empty folders, so NAME.json lists these.

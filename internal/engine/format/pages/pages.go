@@ -4,8 +4,8 @@
 //
 // A column chunk is an optional dictionary page, followed by data pages of version 1. A data page has the definition
 // levels, unless the column is required, and then the values that are not NULL: plain, or as indices into the
-// dictionary. The specification is at https://parquet.apache.org/docs/file-format/data-pages/, and ADR 41 says why
-// this code is ours.
+// dictionary. The specification is at https://parquet.apache.org/docs/file-format/data-pages/, and
+// docs/design.md#millrace-encodes-flat-parquet-columns-itself says why this code is ours.
 package pages
 
 import (

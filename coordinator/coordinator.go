@@ -33,6 +33,7 @@ var errStopped = rpc.Errorf(api.Unavailable, "the coordinator is stopping; try a
 type Coordinator struct {
 	config       Config
 	healthServer *health.Server
+	checkIns     *checkInService
 	watchdog     watchdog
 
 	callRouting atomic.Pointer[callRouting]
@@ -77,6 +78,7 @@ func New(config Config) (*Coordinator, error) {
 		dataTransferMemory: admission.NewBudget(config.MaxMemoryBytes/memoryBudgetCount, admission.OutOfMemoryMessage),
 		queuedCallBudget:   admission.NewBudget(maxQueuedCalls, "too many calls wait for the coordinator"),
 	}
+	c.checkIns = &checkInService{HealthServer: c.healthServer, latestByStandby: map[string]time.Time{}}
 	c.startedAt = time.Now()
 	c.startedAtWallTime = config.wallTime(c.startedAt)
 	c.loop = newEventLoop(c)
@@ -126,7 +128,7 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	workpb.RegisterRelayServiceServer(services, &relayService{c: c})
 	workpb.RegisterStreamServiceServer(services, &streamService{c: c})
 	remote.RegisterServer(services, c.config.Store, c.authorizeStoreAccess, c.authorizeShuffleRead, c.awaitLogWrite)
-	healthpb.RegisterHealthServer(services, c.healthServer)
+	healthpb.RegisterHealthServer(services, c.checkIns)
 	reflection.Register(publicServiceFilter{services})
 	return services
 }

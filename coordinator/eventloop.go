@@ -156,6 +156,9 @@ func (loop *eventLoop) close() {
 // processLogNotifications handles the log's new notifications, applies the election rule, and starts a snapshot when
 // one is due.
 func (loop *eventLoop) processLogNotifications() error {
+	if loop.leader != nil {
+		loop.durableLog.PostponeHeartbeat(loop.c.checkIns.allCheckedInAt())
+	}
 	for _, n := range loop.durableLog.Advance() {
 		if err := loop.handleLogNotification(n); err != nil {
 			return fmt.Errorf("follow the log: %w", err)
@@ -165,6 +168,8 @@ func (loop *eventLoop) processLogNotifications() error {
 		}
 	}
 
+	_, lastEntry := loop.durableLog.Position()
+	loop.c.checkIns.lastEntry.Store(uint64(lastEntry))
 	loop.campaignIfLeaderLost()
 	loop.updateLeaderLivenessFact()
 	if loop.durableLog.WantsSnapshot() {

@@ -83,7 +83,7 @@ func newTestCoordinator(t testing.TB, net *fakeNetwork, config Config) *testCoor
 	if config.Address == "" {
 		config.Address = firstAddress
 	}
-	config.PeerDialOptions = net.options()
+	config.PeerDialOptions = append(net.options(), config.PeerDialOptions...)
 	c, err := New(config)
 	if err != nil {
 		t.Fatal(err)

@@ -11,8 +11,10 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/millrace/millrace/coordinator/election"
+	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/internal/base/sleep"
 )
 
@@ -65,32 +67,40 @@ func addressTakenError(address string) error {
 }
 
 // queryLeadership asks a coordinator whether it serves as the leader. It returns an error if none answers in time.
-func queryLeadership(ctx context.Context, conn *grpc.ClientConn, timeout time.Duration) (leads bool, err error) {
+func queryLeadership(ctx context.Context, conn *grpc.ClientConn, timeout time.Duration, opts ...grpc.CallOption) (leads bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	response, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{Service: leaderHealthService})
+	response, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{Service: leaderHealthService}, opts...)
 	return response.GetStatus() == healthpb.HealthCheckResponse_SERVING, err
 }
 
 // pollLeaderHealth keeps asking the coordinator at an address whether it leads, until the context ends. It calls
-// report with each result.
-func (c *Coordinator) pollLeaderHealth(ctx context.Context, address string, report func(passed bool)) {
+// report with each result, and with the number of the leader's last entry, or 0.
+func (c *Coordinator) pollLeaderHealth(ctx context.Context, address string, report func(passed bool, lastEntry consensus.EntryNumber)) {
 	// The leader has no real address to dial if the log comes from "millrace run" or from a backup.
 	if _, _, err := net.SplitHostPort(address); err != nil {
-		report(false)
+		report(false, 0)
 		return
 	}
 	conn, err := dialPeer(address, c.config.PeerDialOptions)
 	if err != nil {
 		c.config.Logger.Error("the leader's address is invalid", "leader", address, "error", err)
-		report(false)
+		report(false, 0)
 		return
 	}
 	defer conn.Close()
 
+	checkInCtx := metadata.AppendToOutgoingContext(ctx, standbyAddressHeader, c.config.Address)
+	leads := false
 	for timeout := peerFirstResponseTimeout; ; timeout = election.LeaderSilenceTimeout {
-		leads, _ := queryLeadership(ctx, conn, timeout) // an error counts as a failed check
-		report(leads)
+		// Check in only while answers arrive. If they are lost, the leader must write heartbeats although it hears us.
+		callCtx := ctx
+		if leads {
+			callCtx = checkInCtx
+		}
+		var header metadata.MD
+		leads, _ = queryLeadership(callCtx, conn, timeout, grpc.Header(&header)) // an error counts as a failed check
+		report(leads, parseLastEntry(header))
 		if err := sleep.For(ctx, peerPollInterval); err != nil {
 			return
 		}

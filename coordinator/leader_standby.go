@@ -101,11 +101,14 @@ func (loop *eventLoop) startWatchingLeader() {
 
 	ctx, cancel := context.WithCancel(context.Background())
 	loop.election.stopWatchingLeader = cancel
-	report := func(passed bool) {
+	report := func(passed bool, lastEntry consensus.EntryNumber) {
 		loop.c.enqueueInAnyRole(func() {
 			if ctx.Err() == nil { // ignore a late result about an earlier leader
 				liveness := loop.standbyReplica.State.LeaderLiveness
 				loop.election.failureDetector.RecordHealthCheck(time.Since(loop.election.latestTermSeenAt), passed, liveness)
+				if lastEntry > 0 {
+					loop.durableLog.HearLeader(lastEntry)
+				}
 				loop.routeCallsAfterHealthCheck(passed)
 				loop.campaignIfLeaderLost()
 			}
@@ -196,6 +199,10 @@ func (loop *eventLoop) updateLeaderLivenessFact() {
 func (loop *eventLoop) handleCoordinatorGossip(m gossip.Member) {
 	if m.Incarnation < loop.gossipMembers[m.Name].Incarnation {
 		return
+	}
+
+	if !slices.Contains(m.GRPCAddresses, loop.c.config.Address) {
+		loop.c.checkIns.trackPeer(m)
 	}
 
 	s := &loop.election

@@ -7,7 +7,9 @@
 //
 //  1. Once the leader has noticed a standby, it records that in the log, and writes an entry about twice a second.
 //     It continues when the standby disappears, because that standby may be the one that is cut off. Buckets charge
-//     for writes, so it stops when the last other coordinator has left on purpose.
+//     for writes, so it stops when the last other coordinator has left on purpose. For the same reason, a passed health
+//     check stands in for an entry: the leader postpones the entry while all standbys check in, and a standby doesn't
+//     poll the log while the leader reports no new entry. Both return to the store half a second after the last check.
 //  2. A standby takes over if the leader fails its health checks and the log has stopped growing.
 //  3. An isolated leader keeps writing, and would lead forever. It therefore also records how many workers it hears. If
 //     it fails its health checks, and more than twice as many workers keep dialing a standby, that standby takes over.

@@ -165,6 +165,18 @@ func (l *Log) TakeOverIfLogUnchanged() {
 // Advance.
 func (l *Log) SetHeartbeats(enabled bool) { l.machine.SetHeartbeats(enabled) }
 
+// PostponeHeartbeat tells this leader that every standby has heard it at or after the given time. It takes effect with
+// the next Advance.
+func (l *Log) PostponeHeartbeat(heardAt time.Time) {
+	l.machine.PostponeHeartbeat(heardAt.Sub(l.openedAt))
+}
+
+// HearLeader tells this standby the number of the leader's last entry, which spares it the polling of an idle log.
+func (l *Log) HearLeader(lastEntry consensus.EntryNumber) {
+	l.machine.HearLeader(time.Since(l.openedAt), lastEntry)
+	l.signalReady()
+}
+
 // LeaveGap makes this leader pause briefly after its current or next write, so that a standby can take over.
 func (l *Log) LeaveGap() { l.machine.LeaveGap() }
 

@@ -34,6 +34,7 @@ type followerState struct {
 	ownTermStartEntry EntryNumber
 	damageState       // unlike the other fields, this survives a restart
 
+	nextPollAt            Time // the earliest time to look for the next entry; see Machine.HearLeader
 	lastReadAt            Time // when a read last succeeded
 	timeWithoutNewEntries Time // see Machine.LeaderSilence
 }

@@ -11,8 +11,16 @@ import "time"
 // standby.
 const HeartbeatInterval = 500 * time.Millisecond
 
+// MaxHeartbeatInterval is how long an idle leader waits if all standbys hear it over the network. It then writes only to
+// find out whether it has lost the store.
+const MaxHeartbeatInterval = 10 * HeartbeatInterval
+
 // SetHeartbeats specifies whether the leader writes empty entries while it is idle. Each term begins without them.
 func (m *Machine) SetHeartbeats(enabled bool) { m.writer.heartbeatsEnabled = enabled }
+
+// PostponeHeartbeat tells the leader that every standby has heard it at or after the given time, which is as good as a
+// heartbeat at that time.
+func (m *Machine) PostponeHeartbeat(heardAt Time) { m.writer.heardByStandbysAt = heardAt }
 
 // LeaveGap makes the leader wait for HeartbeatInterval after its current or next write, so that a standby can take over.
 func (m *Machine) LeaveGap() { m.writer.owesGap = true }
@@ -24,7 +32,20 @@ func (m *Machine) nextHeartbeatAt() (Time, bool) {
 	// A nearly full store needs its reserve for the facts that free space, so heartbeats pause if no snapshot
 	// reclaims them.
 	wouldUseReserve := m.compaction.isStoreNearlyFull && m.compaction.entriesSinceSnapshot >= 2*minEntriesToReclaim
-	return w.lastWriteEndedAt + HeartbeatInterval, w.heartbeatsEnabled && isIdleLeader && !wouldUseReserve
+	due := min(max(w.lastWriteEndedAt, w.heardByStandbysAt)+HeartbeatInterval, w.lastWriteEndedAt+MaxHeartbeatInterval)
+	return due, w.heartbeatsEnabled && isIdleLeader && !wouldUseReserve
+}
+
+// HearLeader tells a follower that the leader has just reported the number of its last entry over the network. If the
+// follower has that entry, the report is as good as a heartbeat, and no poll is needed until the next one is overdue.
+func (m *Machine) HearLeader(now Time, lastEntry EntryNumber) {
+	f := &m.follower
+	f.nextPollAt = 0
+	if m.cursor.Number == lastEntry && f.isLogEndConfirmed && !m.isAwaitingStore && !m.wantsLeadership {
+		f.nextPollAt = now + HeartbeatInterval
+		f.lastReadAt = now
+		f.timeWithoutNewEntries = 0
+	}
 }
 
 // LeaderSilence returns how long a follower has watched the log without finding a new entry.

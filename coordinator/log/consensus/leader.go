@@ -32,6 +32,7 @@ type writerState struct {
 	heartbeatsEnabled bool
 	owesGap           bool // see LeaveGap
 	lastWriteEndedAt  Time // when the last write ended
+	heardByStandbysAt Time // see PostponeHeartbeat
 }
 
 // RequestLeadership asks to become the leader in the given term, or in the next term if term is 0. A later Step returns

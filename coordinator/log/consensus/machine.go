@@ -152,7 +152,9 @@ func (m *Machine) requestNextStoreOperation() {
 	case phaseLoadingSnapshot:
 		m.requestStoreOperation(LoadSnapshot{Snapshot: m.follower.snapshotToLoad})
 	case phaseFollowing:
-		m.requestStoreOperation(FetchEntries{From: m.cursor.Number + 1, Count: m.follower.entriesPerFetch})
+		if m.now >= m.follower.nextPollAt {
+			m.requestStoreOperation(FetchEntries{From: m.cursor.Number + 1, Count: m.follower.entriesPerFetch})
+		}
 	case phaseCampaigning, phaseLeading:
 		m.requestEntryWrite()
 	}
@@ -212,6 +214,7 @@ func (m *Machine) delayNextPoll() { m.backOff(nil) }
 func (m *Machine) CheckForNewEntries() {
 	m.backoffDelay = 0
 	m.nextStoreOperationAt = 0
+	m.follower.nextPollAt = 0
 	if m.phase == phaseLeading {
 		m.requestPromptEntry()
 	}
@@ -226,6 +229,9 @@ func (m *Machine) NextStepAt() (Time, bool) {
 	due := never
 	if !m.hasStoreOperationInFlight && m.nextStoreOperationAt > m.now {
 		due = m.nextStoreOperationAt
+	}
+	if m.follower.nextPollAt > m.now {
+		due = min(due, m.follower.nextPollAt)
 	}
 	if m.isAwaitingStore && !m.isStoreStalled {
 		due = min(due, m.storeWaitStartedAt+StoreStallTimeout)

@@ -35,6 +35,7 @@ type coordinator struct {
 
 	termLearnedAt         simTime // when the coordinator learned of latestKnownTerm
 	leaderFailureDetector election.FailureDetector
+	checkedInAt           time.Duration // when the leader last passed this standby's health check
 }
 
 func (c *coordinator) clock() model.Time {

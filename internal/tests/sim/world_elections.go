@@ -6,6 +6,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/election"
 	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
 // In SetupElections, standbys follow the real election rule, and one coordinator at a time has a fault. The check
@@ -38,6 +39,7 @@ func (w *world) setUpElectionFaults() {
 		w.scheduleAfter(faultDuration, w.checkIdleLogStaysEmpty)
 		return
 	}
+	w.scheduleAfter(faultDuration/4, w.checkIdleLogHardlyGrows)
 	for i := range time.Duration(electionFaultCount) {
 		w.scheduleAfter((2*i+1)*faultDuration, w.injectCoordinatorFault)
 	}
@@ -49,6 +51,17 @@ func (w *world) checkIdleLogStaysEmpty() {
 	w.scheduleAfter(faultDuration, func() {
 		if len(w.clients) == 0 && w.checker.lastEntryNumber != before {
 			w.checker.reportViolation("a lone idle coordinator wrote %d entries", w.checker.lastEntryNumber-before)
+		}
+	})
+}
+
+// checkIdleLogHardlyGrows checks that a leader without jobs writes only rare heartbeats while its standbys hear it.
+func (w *world) checkIdleLogHardlyGrows() {
+	before := w.checker.lastEntryNumber
+	w.scheduleAfter(2*consensus.MaxHeartbeatInterval, func() {
+		// Apart from two heartbeats, the log may still record the number of workers.
+		if written := w.checker.lastEntryNumber - before; len(w.clients) == 0 && written > 4 {
+			w.checker.reportViolation("an idle leader wrote %d entries although its standbys heard it", written)
 		}
 	})
 }
@@ -133,11 +146,16 @@ func (c *coordinator) runElection() {
 	default:
 		now := c.w.now - c.termLearnedAt
 		leader := c.w.lastElectedLeader()
-		c.leaderFailureDetector.RecordHealthCheck(now, c.canReachPeer(leader) && leader.leader != nil, c.replica.State.LeaderLiveness)
-		if c.leaderFailureDetector.JudgeLeader(now, c.log.LeaderSilence()) == election.LeaderHealthy {
-			return
+		passed := c.canReachPeer(leader) && leader.leader != nil
+		c.leaderFailureDetector.RecordHealthCheck(now, passed, c.replica.State.LeaderLiveness)
+		if passed {
+			c.checkedInAt = c.w.now
+			_, lastEntry := leader.log.Position()
+			c.log.HearLeader(c.w.now-c.startedAt, lastEntry)
 		}
-		c.log.TakeOverIfLogUnchanged()
+		if c.leaderFailureDetector.JudgeLeader(now, c.log.LeaderSilence()) != election.LeaderHealthy {
+			c.log.TakeOverIfLogUnchanged()
+		}
 	}
 	c.stepLog(nil)
 }
@@ -151,6 +169,13 @@ func (c *coordinator) recordLiveness() {
 	logged := c.leader.ledger.State().LeaderLiveness
 	next := election.ComputeLeaderLiveness(logged, peerChange, c.leader.ledger.CountHeartbeatingWorkers(c.clock()))
 	c.log.SetHeartbeats(next.HasStandby)
+	allCheckedInAt := c.w.now
+	for _, peer := range c.w.coordinators {
+		if peer != c {
+			allCheckedInAt = min(allCheckedInAt, peer.checkedInAt)
+		}
+	}
+	c.log.PostponeHeartbeat(allCheckedInAt - c.startedAt)
 	if next != logged {
 		c.stepIfLeader(ledger.LivenessChanged{LeaderLiveness: next})
 	}

@@ -8,10 +8,12 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 const deployDir = "../../../deploy"
@@ -34,6 +36,31 @@ func TestDeploy_StopTimeoutExceedsDrainTimeout(t *testing.T) {
 	worker := readDeployFile(t, "systemd/millrace-worker@.service")
 	if !strings.Contains(worker, "KillSignal=SIGTERM") || !strings.Contains(worker, "TimeoutStopSec=75") {
 		t.Error("the worker's unit does not leave 45 s to a drain of 30 s")
+	}
+}
+
+// The worker's unit allows the system calls of both sandboxes, according to the groups of the installed systemd.
+func TestDeploy_UnitAllowsSandboxSystemCalls(t *testing.T) {
+	t.Parallel()
+	analyze := needTool(t, "systemd-analyze", "Debian's systemd")
+	membersByGroup := map[string][]string{}
+	for group := range strings.SplitSeq(string(must.Get(exec.Command(analyze, "syscall-filter").Output())), "\n\n") {
+		if names := strings.Fields(regexp.MustCompile(`#.*`).ReplaceAllString(group, "")); len(names) > 0 {
+			membersByGroup[names[0]] = names[1:]
+		}
+	}
+
+	unit := readDeployFile(t, "systemd/millrace-worker@.service")
+	allowed := strings.Fields(regexp.MustCompile(`(?m)^SystemCallFilter=(.*)`).FindStringSubmatch(unit)[1])
+	for i := 0; i < len(allowed); i++ {
+		allowed = append(allowed, membersByGroup[allowed[i]]...)
+	}
+
+	for _, call := range strings.Fields(`landlock_create_ruleset landlock_add_rule landlock_restrict_self prctl capset
+		clone3 close_range pidfd_open pidfd_send_signal unshare mount mount_setattr umount2 pivot_root openat2`) {
+		if !slices.Contains(allowed, call) {
+			t.Errorf("the unit blocks %s", call)
+		}
 	}
 }
 

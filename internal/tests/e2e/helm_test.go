@@ -29,6 +29,7 @@ coordinator: {replicas: 2, store: "s3://ops/millrace", envFrom: [store-keys], ar
 poolDefaults: {min: 2, args: [--data-root=s3://lake], envFrom: [lake-keys]}
 pools:
   gpu: {min: 0, args: [], resources: {limits: {nvidia.com/gpu: 1}}, pod: {nodeSelector: {kind: gpu}}}
+  mig: {resources: {limits: {nvidia.com/mig-1g.5gb: 1}}}
 `
 
 // runHelm runs a Helm command on the chart with these values, and returns its output.
@@ -89,6 +90,7 @@ func TestChart_RendersValues(t *testing.T) {
 		"Deployment/millrace-main":                 {"--min=2", "--gpu-devices=none", `"args":["--data-root=s3://lake"]`},
 		"Deployment/millrace-gpu":                  {"--min=0", `"args":[]`},
 		"PodTemplate/millrace-gpu-worker":          {`"key":"nvidia.com/gpu"`, `"kind":"gpu"`, `"name":"registry"`, "lake-keys"},
+		"PodTemplate/millrace-mig-worker":          {`"key":"nvidia.com/gpu"`, `"key":"nvidia.com/mig-1g.5gb"`},
 		"PodDisruptionBudget/millrace":             {`"maxUnavailable":1`},
 		"PodDisruptionBudget/millrace-main-worker": {`"minAvailable":1`},
 		"Certificate/millrace-ca":                  {`"rotationPolicy":"Never"`},

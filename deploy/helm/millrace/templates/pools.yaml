@@ -14,9 +14,13 @@ spec:
   terminationGracePeriodSeconds: {{ add $p.drainSeconds 45 }} # after the drain, programs run their exit handlers
   shareProcessNamespace: true # the pod's first process then reaps the orphans of programs
   # Nodes with a device, such as nvidia.com/gpu, usually have a taint of the same name.
+  # They keep that taint if they offer parts of their GPUs, such as nvidia.com/mig-1g.5gb.
   tolerations:
     {{- range include "millrace.devices" $p | fromYamlArray }}
     - {key: {{ quote . }}, operator: Exists, effect: NoSchedule}
+    {{- if regexMatch "^nvidia[.]com/(mig-|gpu[.])" . }}
+    - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+    {{- end }}
     {{- end }}
   containers:
     - name: worker

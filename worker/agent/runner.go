@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/source/uploads"
@@ -86,6 +87,9 @@ func (a *Agent) openSandbox() (err error) {
 	c.TempDir = a.tempFolder.Path()
 	c.TrustedUsers = len(a.config.OnlyForUsers) > 0
 	c.Logger = a.logger
+	if len(a.config.GPUs) > 0 {
+		c.GPUDriver = gpu.SystemDriver
+	}
 
 	if launchers := a.config.AllowCommands.ProgramsThatRunOthers(); len(launchers) > 0 {
 		a.logger.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)

@@ -122,16 +122,21 @@ func TestSandbox_AppliesJobEnvOnlyToProgram(t *testing.T) {
 
 func TestSandbox_BlocksSnoopingAndEscapes(t *testing.T) {
 	f := newSandboxedWorker(t)
-	for what, script := range mergeMaps(snoopingScripts, escapeScripts) {
-		isKnownLimit := f.Level() == sandbox.LevelLandlock && slices.Contains(landlockLimits, what)
-		if out, err := f.run(t, script); err == nil && !isKnownLimit {
-			t.Errorf("a program can %s: %s", what, out)
-		}
-	}
+	f.checkSnoopingAndEscapesFail(t)
 	f.Isolator, _ = sandbox.Open(sandbox.Config{Sandbox: sandbox.ModeOff, TempDir: f.TempDir, Logger: f.Logger})
 	for what, script := range snoopingScripts {
 		if _, err := f.run(t, script); err != nil {
 			t.Errorf("nobody could %s: %v", what, err)
+		}
+	}
+}
+
+func (f sandboxedWorker) checkSnoopingAndEscapesFail(t *testing.T) {
+	t.Helper()
+	for what, script := range mergeMaps(snoopingScripts, escapeScripts) {
+		isKnownLimit := f.Level() == sandbox.LevelLandlock && slices.Contains(landlockLimits, what)
+		if out, err := f.run(t, script); err == nil && !isKnownLimit {
+			t.Errorf("a program can %s: %s", what, out)
 		}
 	}
 }

@@ -33,13 +33,18 @@ func TestLandlock_PassesSandboxTests(t *testing.T) {
 	if landlock.Version() < landlock.ScopesVersion {
 		t.Skip("SKIPPED: this test needs the Landlock of Linux 6.12")
 	}
-	folder := t.TempDir()
-	must.OK(t, os.WriteFile(folder+"/bwrap", []byte("#!/bin/sh\nexit 1\n"), 0o755))
 	tests := exec.Command(must.Get(os.Executable()), "-test.v", "-test.run=^Test(Sandbox|HomeFolder|ChildProcesses|Termination)_")
-	tests.Env = append(os.Environ(), "PATH="+folder+":"+os.Getenv("PATH"), levelEnvVar+"=landlock")
+	tests.Env = append(os.Environ(), "PATH="+pathWithFailingBwrap(t), levelEnvVar+"=landlock")
 	if out, err := tests.CombinedOutput(); err != nil {
 		t.Errorf("%v: %s", err, out)
 	}
+}
+
+// pathWithFailingBwrap returns a value for PATH that makes a worker fall back to Landlock.
+func pathWithFailingBwrap(t *testing.T) string {
+	folder := t.TempDir()
+	must.OK(t, os.WriteFile(folder+"/bwrap", []byte("#!/bin/sh\nexit 1\n"), 0o755))
+	return folder + ":" + os.Getenv("PATH")
 }
 
 // attackTarget describes the worker to a program that attacks it.
@@ -125,7 +130,11 @@ func init() {
 }
 
 func TestSandbox_BlocksAttacksOfSameUser(t *testing.T) {
-	f := newSandboxedWorker(t)
+	newSandboxedWorker(t).checkSameUserAttacks(t, nil, "")
+}
+
+// checkSameUserAttacks checks which attacks succeed for a program with the given GPUs.
+func (f sandboxedWorker) checkSameUserAttacks(t *testing.T, gpus []string, wantSucceeded string) {
 	f.skipUnlessLandlockWithScopes(t)
 	target := attackTarget{os.Getpid(), f.dir}
 	defer must.Get(net.Listen("unix", target.socketName())).Close()
@@ -136,18 +145,20 @@ func TestSandbox_BlocksAttacksOfSameUser(t *testing.T) {
 	must.OK(t, os.Symlink("../keys", f.dir+"/secret/..data"))
 	must.OK(t, os.Symlink("..data/worker.key", f.dir+"/secret/token"))
 
+	// Run a copy, because an ordinary user may be unable to reach the folder of the test binary.
+	must.OK(t, os.WriteFile(f.dir+"/attacker", must.Get(os.ReadFile("/proc/self/exe")), 0o755))
 	config := f.Config
-	config.ProgramPaths = []string{must.Get(os.Executable())}
+	config.ProgramPaths = []string{f.dir + "/attacker"}
 	config.Secrets = []sandbox.Secret{{What: "token", Path: f.dir + "/secret/token"}}
 	attack := func(mode string) string {
 		config.Sandbox = mode
 		argv := []string{config.ProgramPaths[0], attackerArg, strconv.Itoa(target.pid), target.dir}
-		s := New(&workpb.CommandStep{Argv: argv}, must.Get(sandbox.Open(config)))
+		s := New(&workpb.CommandStep{Argv: argv}, must.Get(sandbox.Open(config)).ForUser("ann", gpus))
 		defer s.Close()
 		return must.Get(runStep(t, s, linesInput("")))
 	}
 
-	if succeeded := attack(sandbox.ModeOn); succeeded != "" {
+	if succeeded := attack(sandbox.ModeOn); succeeded != wantSucceeded {
 		t.Errorf("a program can:\n%s", succeeded)
 	}
 	unconfined := attack(sandbox.ModeOff)

@@ -1,14 +1,12 @@
-// Package gpu finds a machine's NVIDIA GPUs, and names them as CUDA_VISIBLE_DEVICES does. It loads no driver, and
-// doesn't test whether a GPU works.
+// Package gpu finds a machine's NVIDIA GPUs, and names them as CUDA_VISIBLE_DEVICES does. It doesn't test whether
+// a GPU works, and leaves it to package sandbox to give programs access.
 package gpu
 
 import (
 	"fmt"
 	"os"
-	"path/filepath"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 
@@ -42,12 +40,7 @@ func visibleDevices() (names []string) {
 		names, _ = parseDeviceList(list)
 		return names
 	}
-	files, _ := filepath.Glob("/dev/nvidia[0-9]*")
-	// CUDA numbers the GPUs from 0, regardless of which device files a container has.
-	for i := range min(len(files), resources.MaxGPUs) {
-		names = append(names, strconv.Itoa(i))
-	}
-	return names
+	return SystemDriver.listDevices()
 }
 
 // parseDeviceList parses a list as CUDA does: up to its first invalid entry, such as -1.
@@ -60,11 +53,4 @@ func parseDeviceList(list string) (names []string, complete bool) {
 		names = append(names, name)
 	}
 	return names, true
-}
-
-// DeviceFiles returns the device files of the driver and of all GPUs. A process must see all of them, because otherwise
-// CUDA would number the GPUs differently.
-func DeviceFiles() []string {
-	files, _ := filepath.Glob("/dev/nvidia*")
-	return files
 }

@@ -8,7 +8,6 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/base/fileperm"
-	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 )
 
 // Each program's home folder is temporary, so a library that downloads a model to ~/.cache would do so for every
@@ -16,7 +15,7 @@ import (
 // plant files for another user's programs.
 
 // ForUser returns the isolator for one user's programs. These programs get the user's cache folder. If gpus is not
-// empty, they also get the GPUs' device files.
+// empty, they also get what CUDA needs.
 func (iso *Isolator) ForUser(user string, gpus []string) *Isolator {
 	if iso == nil {
 		return nil
@@ -25,8 +24,7 @@ func (iso *Isolator) ForUser(user string, gpus []string) *Isolator {
 	forUser := *iso
 	forUser.user = user
 	if len(gpus) > 0 {
-		forUser.gpuDevices = gpu.DeviceFiles()
-		forUser.dataMountArgs = slices.Concat(forUser.dataMountArgs, readOnlyMountArgs(forUser.gpuDevices))
+		forUser.grantGPUAccess()
 	}
 	if iso.CacheDir != "" {
 		forUser.userCacheDir = filepath.Join(iso.CacheDir, fmt.Sprintf("%.16x", sha256.Sum256([]byte(user))))

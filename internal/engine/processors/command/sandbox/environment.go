@@ -45,9 +45,13 @@ func (iso *Isolator) Environ() []string {
 	if iso == nil {
 		return env
 	}
-	return slices.DeleteFunc(env, func(entry string) bool {
+	env = slices.DeleteFunc(env, func(entry string) bool {
 		name, _, _ := strings.Cut(entry, "=")
 		isInherited := inheritedAndSettableEnv.matches(name) || inheritedOnlyEnv.matches(name) || iso.AllowedEnv.matches(name)
 		return !isInherited || name == "HOME" || name == "TMPDIR"
 	})
+	if path := iso.gpuAccess.libraryPath; path != "" && !iso.AllowedEnv.matches(libraryPathEnvVar) {
+		env = append(env, libraryPathEnvVar+"="+path)
+	}
+	return env
 }

@@ -159,6 +159,9 @@ func (inst *Instance) PrepareCommand(path, uploadDir, sideTableDir string, argv,
 	if !inst.IsSandboxed() {
 		return &Command{Path: path, Argv: argv, Env: env}, nil
 	}
+	if inst.isolator.gpuAccess.refusal != nil {
+		return nil, inst.isolator.gpuAccess.refusal
+	}
 
 	// The path of an uploaded program is untrusted, so only the sandbox resolves it.
 	if isUpload := uploadDir != "" && containsPath(uploadDir, path); !isUpload {

@@ -25,6 +25,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox/landlock"
 )
 
@@ -82,6 +83,8 @@ type Config struct {
 	DisableCgroups bool `json:"NoGroups"`
 	// TempDir is the worker's folder for temporary files.
 	TempDir string `json:"Temp"`
+	// GPUDriver is the driver of the worker's GPUs. It is empty if the worker has none.
+	GPUDriver gpu.Driver `json:"-"`
 	// Logger gets a warning for each unavailable protection.
 	Logger *slog.Logger
 }
@@ -91,14 +94,14 @@ type Isolator struct {
 	Config
 	pathList
 	level           Level
-	bwrapPath       string   // the path of bubblewrap, for LevelFull
-	systemMountArgs []string // bwrap's arguments for namespaces and system folders
-	dataMountArgs   []string // bwrap's arguments for data roots, ReadablePaths and ProgramPaths
-	etc             *etcCopy // nil except at LevelFull, and while Open tests the sandbox
-	publicEtcFiles  []string // the files of /etc that programs may read at LevelLandlock
-	gpuDevices      []string // the device files of the GPUs, if ForUser was given any
-	user            string   // the user that was passed to ForUser
-	userCacheDir    string   // the cache folder of that user
+	bwrapPath       string    // the path of bubblewrap, for LevelFull
+	systemMountArgs []string  // bwrap's arguments for namespaces and system folders
+	dataMountArgs   []string  // bwrap's arguments for data roots, ReadablePaths and ProgramPaths
+	etc             *etcCopy  // nil except at LevelFull, and while Open tests the sandbox
+	publicEtcFiles  []string  // the files of /etc that programs may read at LevelLandlock
+	gpuAccess       gpuAccess // empty unless ForUser was given GPUs
+	user            string    // the user that was passed to ForUser
+	userCacheDir    string    // the cache folder of that user
 	parentCgroup    parentCgroup
 
 	isolatesAbstractSockets bool // each sandbox has its own abstract Unix sockets; see withIsolatedAbstractSockets
@@ -131,6 +134,8 @@ func Open(config Config) (*Isolator, error) {
 	if !iso.IsSandboxed() && len(iso.ReadOnlyRoots) > 0 {
 		iso.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", iso.ReadOnlyRoots)
 	}
+
+	iso.prepareGPUs()
 
 	// Enable the control groups only after the sandbox has been chosen. Otherwise their failure would look like
 	// that of the sandbox, and ModeAuto would run programs unconfined.

@@ -79,8 +79,11 @@ func (inst *Instance) landlockGrants(uploadDir, sideTableDir string) (grants []l
 	add(landlock.ReadIfPublic, iso.publicEtcFiles...)
 	add(landlock.Read, iso.visiblePaths...)
 	add(landlock.Read, "/proc", sideTableDir, inst.timeZoneFile)
-	add(landlock.ReadWrite, slices.Concat(iso.writableRoots, commonDevices, iso.gpuDevices, inst.sharedDirs)...)
+	add(landlock.ReadWrite, slices.Concat(iso.writableRoots, commonDevices, iso.gpuAccess.devices, inst.sharedDirs)...)
 	add(landlock.ReadWrite, inst.privateDir.Path("."), iso.userCacheDir, uploadDir)
+	if iso.gpuAccess.writesToProc {
+		add(landlock.Overwrite, "/proc")
+	}
 	for _, path := range iso.readableMounts {
 		if isDevicePath(path) {
 			add(landlock.ReadWrite, path)

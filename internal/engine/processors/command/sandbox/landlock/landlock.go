@@ -45,6 +45,7 @@ const (
 	List         Access = iota // list folders
 	Read                       // also read and execute files
 	ReadIfPublic               // read and execute a regular file, provided that every user may read it
+	Overwrite                  // only write to existing files
 	ReadWrite                  // do anything, except create devices
 )
 

@@ -23,6 +23,7 @@ var rightsByAccess = [...]uint64{
 	List:         unix.LANDLOCK_ACCESS_FS_READ_DIR,
 	Read:         readRights,
 	ReadIfPublic: readRights,
+	Overwrite:    unix.LANDLOCK_ACCESS_FS_WRITE_FILE | unix.LANDLOCK_ACCESS_FS_TRUNCATE,
 	ReadWrite:    ^uint64(makeDeviceRights),
 }
 

@@ -88,6 +88,9 @@ func (m *mapBucket) Delete(_ context.Context, keys ...string) error {
 	return nil
 }
 
+func (*mapBucket) DeleteEmptyFolder(context.Context, string) error { return nil }
+func (*mapBucket) AzureAccount() string                            { return "" }
+
 // hookedBucket calls a function before each request. The function may make the request fail.
 type hookedBucket struct {
 	bucket.Bucket

@@ -56,6 +56,12 @@ type Bucket interface {
 	Copy(ctx context.Context, from Object, to string) error
 	// Delete removes any number of objects, in no particular order. A missing object is not an error.
 	Delete(ctx context.Context, keys ...string) error
+	// DeleteEmptyFolder removes a folder and its subfolders, after the caller has deleted their objects. The key has no
+	// final slash. It matters only in an Azure account with a hierarchical namespace, because elsewhere a folder
+	// disappears with its last object. It never deletes an object, and fails if an object keeps a folder from being removed.
+	DeleteEmptyFolder(ctx context.Context, key string) error
+	// AzureAccount returns the name of an Azure container's storage account, or "" if it is unknown. It sends no request.
+	AzureAccount() string
 }
 
 // These are the kinds of an Error. Three more kinds come from package fs: ErrNotExist (no such object), ErrExist,

@@ -25,10 +25,10 @@ func NewFolders(t testing.TB) Folders {
 }
 
 // EnvOverrides returns the environment variables that make a process use the folders. They also select a time zone
-// other than UTC, and make the test binary act as Millrace.
+// other than UTC, make the test binary act as Millrace, and keep it from contacting EC2's metadata service.
 func (f Folders) EnvOverrides() []string {
 	return []string{
-		RunAsMillraceEnvVar + "=1", "TZ=" + testenv.TimeZone,
+		RunAsMillraceEnvVar + "=1", "TZ=" + testenv.TimeZone, "AWS_EC2_METADATA_DISABLED=true",
 		"TMPDIR=" + f.Temp, "XDG_STATE_HOME=" + f.State, "XDG_CONFIG_HOME=" + f.Config,
 	}
 }

@@ -43,7 +43,19 @@ func (s *Server) NewBucket(t testing.TB) *Bucket {
 	var err error
 	b.client, err = s.createBucket(s.Endpoint(), name)
 	b.failOnError(err)
+	if s.scheme == "az" {
+		b.directories = &lastingDirectories{client: b.client, names: map[string]bool{}}
+	}
 	return b
+}
+
+// Directories returns the directories that requests through the proxy have created and not deleted, sorted. Only a
+// bucket on Azure has directories, because its proxy imitates a hierarchical namespace.
+func (b *Bucket) Directories() []string {
+	if b.directories == nil {
+		return nil
+	}
+	return b.directories.list()
 }
 
 func (b *Bucket) failOnError(err error) {

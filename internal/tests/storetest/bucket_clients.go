@@ -9,6 +9,7 @@ import (
 	"net/url"
 	"strings"
 
+	"github.com/Azure/azure-sdk-for-go/sdk/azcore/policy"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
@@ -139,12 +140,23 @@ func (g gcsClient) remove(key string) error {
 
 type azureClient struct{ client *container.Client }
 
+// azureVersionPolicy replaces the SDK's service version, which is too new for Azurite.
+type azureVersionPolicy struct{}
+
+func (azureVersionPolicy) Do(req *policy.Request) (*http.Response, error) {
+	//lint:ignore SA1008 The SDK sets the header under this key.
+	req.Raw().Header["x-ms-version"] = []string{newestAzureVersion}
+	return req.Next()
+}
+
 func createAzureContainer(endpoint, name string) (bucketClient, error) {
 	key, err := container.NewSharedKeyCredential(azuriteAccount, azuriteKey)
 	if err != nil {
 		return nil, err
 	}
-	c, err := container.NewClientWithSharedKeyCredential(endpoint+"/"+azuriteAccount+"/"+name, key, nil)
+	options := &container.ClientOptions{}
+	options.PerCallPolicies = []policy.Policy{azureVersionPolicy{}}
+	c, err := container.NewClientWithSharedKeyCredential(endpoint+"/"+azuriteAccount+"/"+name, key, options)
 	if err == nil {
 		_, err = c.Create(context.Background(), nil)
 	}

@@ -19,8 +19,8 @@ import (
 
 // This file is an HTTP proxy through which a test observes and disturbs a client's requests. For each request, serve
 // records it, calls the fault hook, and waits for the configured delay. The hook's Fault then decides whether the
-// request is dropped, rejected or forwarded. Panicking with http.ErrAbortHandler is how a handler closes its
-// connection.
+// request is dropped, rejected or forwarded, and so do the rules in cloud_rules.go. Panicking with http.ErrAbortHandler
+// is how a handler closes its connection.
 
 // Fault specifies what the proxy does to a request. The zero value forwards the request unchanged.
 type Fault struct {
@@ -49,6 +49,8 @@ type Proxy struct {
 	bucket    string
 	transport *http.Transport
 	testCtx   context.Context // done when the test ends
+	// directories is nil unless the proxy belongs to a Bucket on Azure.
+	directories *lastingDirectories
 
 	mu           sync.Mutex
 	requests     []*Request
@@ -187,8 +189,8 @@ func (p *Proxy) serve(w http.ResponseWriter, req *http.Request) {
 	delay := p.requestDelay
 	p.mu.Unlock()
 
-	var f Fault
-	if hook != nil {
+	f := checkCloudRules(r)
+	if f.HTTPStatus == 0 && hook != nil {
 		f = hook(*r)
 	}
 
@@ -216,7 +218,7 @@ func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault)
 		out.Body = io.NopCloser(bytes.NewReader(body))
 	}
 
-	resp, err := p.transport.RoundTrip(out)
+	resp, err := p.roundTrip(r, out)
 	if err != nil {
 		panic(http.ErrAbortHandler)
 	}
@@ -248,6 +250,13 @@ func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault)
 		<-r.HTTP.Context().Done()
 	}
 	panic(http.ErrAbortHandler)
+}
+
+func (p *Proxy) roundTrip(r *Request, out *http.Request) (*http.Response, error) {
+	if p.directories == nil {
+		return p.transport.RoundTrip(out)
+	}
+	return p.directories.roundTrip(r, func() (*http.Response, error) { return p.transport.RoundTrip(out) })
 }
 
 // countingWriter counts bytes before it passes them to the client.

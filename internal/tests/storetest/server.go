@@ -62,7 +62,7 @@ var emulators = map[string]emulator{
 	"az": {
 		program: "azurite-blob",
 		args: func(port, dir string) []string {
-			return []string{"--blobHost", "127.0.0.1", "--blobPort", port, "--location", dir, "--silent", "--skipApiVersionCheck", "--disableTelemetry"}
+			return []string{"--blobHost", "127.0.0.1", "--blobPort", port, "--location", dir, "--silent", "--disableTelemetry"}
 		},
 		env:               []string{"AZURE_STORAGE_ACCOUNT=" + azuriteAccount, "AZURE_STORAGE_KEY=" + azuriteKey},
 		createBucket:      createAzureContainer,

@@ -280,3 +280,14 @@ func (c confinedBucket) Delete(ctx context.Context, keys ...string) error {
 	}
 	return c.root.client.Delete(ctx, keys...)
 }
+
+// DeleteEmptyFolder implements bucket.Bucket.
+func (c confinedBucket) DeleteEmptyFolder(ctx context.Context, key string) error {
+	if err := c.checkWritable(key); err != nil {
+		return err
+	}
+	return c.root.client.DeleteEmptyFolder(ctx, key)
+}
+
+// AzureAccount implements bucket.Bucket.
+func (c confinedBucket) AzureAccount() string { return c.root.client.AzureAccount() }

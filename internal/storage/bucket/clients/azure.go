@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/http"
 	"net/url"
 	"os"
 	"strconv"
@@ -26,8 +27,22 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// copyPollInterval is the time between two status requests for a pending copy.
-const copyPollInterval = 200 * time.Millisecond
+const (
+	// copyPollInterval is the time between two status requests for a pending copy.
+	copyPollInterval = 200 * time.Millisecond
+	// azureServiceVersion is the version of Azure's API that all requests use. It is the first that can start a listing
+	// at a given name. The SDK's default is the newest version, which accounts reject until its rollout reaches them.
+	azureServiceVersion = "2026-02-06"
+)
+
+// azureVersionPolicy sets azureServiceVersion on a request, before the request is signed.
+type azureVersionPolicy struct{}
+
+func (azureVersionPolicy) Do(req *policy.Request) (*http.Response, error) {
+	//lint:ignore SA1008 The SDK sets the header under this key, so Header.Set would add a second value.
+	req.Raw().Header["x-ms-version"] = []string{azureServiceVersion}
+	return req.Next()
+}
 
 // azureClient implements providerClient for Azure Blob Storage, where a bucket is called a container and an object a
 // blob. The SDK's own retries are turned off, because cloudBucket retries.
@@ -42,12 +57,14 @@ func (a azureClient) hasCredentials() bool { return a.isAuthenticated }
 // prefers a connection string, then an account key, then a SAS token, and finally a login.
 func openAzure(name string, s bucket.Settings, t limitedTransport) (clientFactory, error) {
 	options := &container.ClientOptions{
-		ClientOptions: policy.ClientOptions{Transport: t.newHTTPClient(), Retry: policy.RetryOptions{MaxRetries: -1}},
+		ClientOptions: policy.ClientOptions{
+			Transport:       t.newHTTPClient(),
+			Retry:           policy.RetryOptions{MaxRetries: -1},
+			PerCallPolicies: []policy.Policy{azureVersionPolicy{}},
+		},
 	}
 
-	connection := os.Getenv("AZURE_STORAGE_CONNECTION_STRING")
-	sameAccount := s.Account == "" || strings.Contains(connection+";", "AccountName="+s.Account+";")
-	if connection != "" && sameAccount && s.Endpoint == "" {
+	if connection := azureConnectionString(s); connection != "" {
 		c, err := container.NewClientFromConnectionString(connection, name, options)
 		if err != nil { // don't wrap the error: it may contain a secret
 			return nil, errors.New("AZURE_STORAGE_CONNECTION_STRING can't be read")
@@ -59,9 +76,7 @@ func openAzure(name string, s bucket.Settings, t limitedTransport) (clientFactor
 	if account == "" {
 		return nil, errors.New("the storage account is missing: set AZURE_STORAGE_ACCOUNT, or add ?account=NAME to the data root or store")
 	}
-	endpoint, err := bucket.ParseEndpoint(cmp.Or(
-		s.Endpoint, getenvForAccount(account, "AZURE_STORAGE_SERVICE_ENDPOINT"), "https://"+account+".blob.core.windows.net",
-	))
+	endpoint, err := bucket.ParseEndpoint(azureEndpoint(s, account))
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +95,45 @@ func openAzure(name string, s bucket.Settings, t limitedTransport) (clientFactor
 		c, err := container.NewClientWithNoCredential(address.String(), options)
 		return authenticatedAzureFactory(c), err
 	}
-	return func(ctx context.Context) (providerClient, error) { return azureLogin(ctx, address, options) }, nil
+	return func(ctx context.Context, _ time.Duration) (providerClient, error) {
+		return azureLogin(ctx, address, options)
+	}, nil
+}
+
+// azureConnectionString returns the connection string from the environment, or "" if the settings override it.
+func azureConnectionString(s bucket.Settings) string {
+	connection := os.Getenv("AZURE_STORAGE_CONNECTION_STRING")
+	if s.Endpoint != "" || s.Account != "" && s.Account != connectionStringField(connection, "AccountName") {
+		return ""
+	}
+	return connection
+}
+
+// connectionStringField returns a field of a connection string, or "" if it has no such field.
+func connectionStringField(connection, name string) string {
+	_, rest, _ := strings.Cut(";"+connection, ";"+name+"=")
+	value, _, _ := strings.Cut(rest, ";")
+	return value
+}
+
+func azureEndpoint(s bucket.Settings, account string) string {
+	return cmp.Or(s.Endpoint, getenvForAccount(account, "AZURE_STORAGE_SERVICE_ENDPOINT"), "https://"+account+".blob.core.windows.net")
+}
+
+// findAzureAccount returns the storage account that openAzure connects to, or "" if it is unknown. A host name such as
+// NAME.blob.core.windows.net takes precedence over the configured name, which a SAS token or a login doesn't use.
+func findAzureAccount(s bucket.Settings) string {
+	account := cmp.Or(s.Account, os.Getenv("AZURE_STORAGE_ACCOUNT"))
+	endpoint := azureEndpoint(s, account)
+	if connection := azureConnectionString(s); connection != "" {
+		account = cmp.Or(connectionStringField(connection, "AccountName"), account)
+		endpoint = connectionStringField(connection, "BlobEndpoint")
+	}
+
+	if u, err := url.Parse(endpoint); err == nil && strings.Contains(u.Host, ".blob.core.") {
+		account, _, _ = strings.Cut(u.Host, ".")
+	}
+	return strings.TrimSuffix(account, "-secondary") // the host name of the account's read-only replica
 }
 
 // getenvForAccount returns the value of an environment variable. It returns "" if AZURE_STORAGE_ACCOUNT names a
@@ -93,7 +146,7 @@ func getenvForAccount(account, name string) string {
 }
 
 func authenticatedAzureFactory(c *container.Client) clientFactory {
-	return func(context.Context) (providerClient, error) { return azureClient{c, true}, nil }
+	return func(context.Context, time.Duration) (providerClient, error) { return azureClient{c, true}, nil }
 }
 
 // azureLogin returns a client that authenticates with a service principal, the machine's identity or the
@@ -187,22 +240,29 @@ func convertAzureBlobs(items []*container.BlobItem) (page []bucket.Object) {
 }
 
 func (a azureClient) listPage(ctx context.Context, q listRequest) ([]bucket.Object, string, error) {
-	include := container.ListBlobsInclude{Metadata: true}
 	if q.delimiter == "" {
-		resp, err := a.NewListBlobsFlatPager(&container.ListBlobsFlatOptions{
-			Prefix: nilIfEmpty(q.prefix), StartFrom: nilIfEmpty(q.startAfter), Marker: nilIfEmpty(q.pageToken), Include: include,
-		}).NextPage(ctx)
-		return convertAzureBlobs(derefOrZero(resp.Segment).BlobItems), derefOrZero(resp.NextMarker), convertAzureError(err)
+		items, next, err := a.listFlatPage(ctx, q)
+		return convertAzureBlobs(items), next, err
 	}
 
 	resp, err := a.NewListBlobsHierarchyPager(q.delimiter, &container.ListBlobsHierarchyOptions{
-		Prefix: nilIfEmpty(q.prefix), StartFrom: nilIfEmpty(q.startAfter), Marker: nilIfEmpty(q.pageToken), Include: include,
+		Prefix: nilIfEmpty(q.prefix), StartFrom: nilIfEmpty(q.startAfter), Marker: nilIfEmpty(q.pageToken),
+		Include: container.ListBlobsInclude{Metadata: true},
 	}).NextPage(ctx)
 	page := convertAzureBlobs(derefOrZero(resp.Segment).BlobItems)
 	for _, folder := range derefOrZero(resp.Segment).BlobPrefixes {
 		page = append(page, bucket.Object{Key: derefOrZero(folder.Name), IsFolder: true})
 	}
 	return page, derefOrZero(resp.NextMarker), convertAzureError(err)
+}
+
+// listFlatPage returns one page of a listing without a delimiter, including the directories of a hierarchical namespace.
+func (a azureClient) listFlatPage(ctx context.Context, q listRequest) (_ []*container.BlobItem, next string, _ error) {
+	resp, err := a.NewListBlobsFlatPager(&container.ListBlobsFlatOptions{
+		Prefix: nilIfEmpty(q.prefix), StartFrom: nilIfEmpty(q.startAfter), Marker: nilIfEmpty(q.pageToken),
+		Include: container.ListBlobsInclude{Metadata: true},
+	}).NextPage(ctx)
+	return derefOrZero(resp.Segment).BlobItems, derefOrZero(resp.NextMarker), convertAzureError(err)
 }
 
 func (a azureClient) stat(ctx context.Context, key string) (bucket.Object, string, error) {

@@ -60,10 +60,16 @@ type providerClient interface {
 type listRequest struct{ prefix, startAfter, delimiter, pageToken string }
 
 const (
-	// metadataServiceTimeout is how long to wait for credentials from the machine's metadata service, if no other
+	// shortMetadataTimeout is how long to wait for credentials from the machine's metadata service, if no other
 	// credentials were found. The timeout is short because the service never responds outside a cloud, and a public
 	// bucket can be read without credentials.
-	metadataServiceTimeout = time.Second
+	shortMetadataTimeout = time.Second
+	// longMetadataTimeout applies instead once the server has shown that it requires credentials. In a container on EC2,
+	// for example, the AWS SDK may need four seconds to fall back to the older protocol of the metadata service.
+	longMetadataTimeout = 10 * time.Second
+	// longMetadataCooldown is how long the short timeout applies again after a long wait has found nothing. Without it,
+	// each denied request to a partly public bucket would be delayed on a machine outside the cloud.
+	longMetadataCooldown = time.Minute
 	// loginTimeout limits a request for a token.
 	loginTimeout = 30 * time.Second
 )
@@ -71,13 +77,18 @@ const (
 // cloudBucket implements bucket.Bucket on top of a client.
 type cloudBucket struct {
 	*serverState
-	provider cloudProvider
+	provider     cloudProvider
+	azureAccount string
 
 	newClient            clientFactory
 	clientLock           chan struct{} // a mutex whose wait can be cancelled by a context
+	nextLongLookupAt     time.Time     // guarded by clientLock; see longMetadataCooldown
 	currentClient        atomic.Pointer[providerClient]
 	isBucketKnownToExist atomic.Bool // the bucket is known to exist, so a 404 means a missing object
 }
+
+// AzureAccount implements bucket.Bucket.
+func (b *cloudBucket) AzureAccount() string { return b.azureAccount }
 
 // getOrRefreshClient returns the current client. If there is no client yet, it looks up the credentials and creates
 // one. If the server has rejected a client's credentials, the caller passes that client as the last argument to have it
@@ -95,14 +106,24 @@ func (b *cloudBucket) getOrRefreshClient(ctx context.Context, rejected *provider
 	}
 
 	// Another request may have replaced the client while this one was waiting for the lock.
-	if b.currentClient.Load() == rejected {
-		c, err := b.newClient(ctx)
-		if err != nil {
-			return nil, err
-		}
-		b.currentClient.Store(&c)
+	if c := b.currentClient.Load(); c != rejected {
+		return c, nil
 	}
-	return b.currentClient.Load(), nil
+
+	timeout := shortMetadataTimeout
+	if rejected != nil && !time.Now().Before(b.nextLongLookupAt) {
+		timeout = longMetadataTimeout
+	}
+	c, err := b.newClient(ctx, timeout)
+	if err != nil {
+		return nil, err
+	}
+
+	if timeout == longMetadataTimeout && !c.hasCredentials() {
+		b.nextLongLookupAt = time.Now().Add(longMetadataCooldown)
+	}
+	b.currentClient.Store(&c)
+	return &c, nil
 }
 
 // runWithCredentials runs a request. If the server rejects the credentials, it looks them up again and repeats the

@@ -17,6 +17,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/millrace/millrace/internal/storage/bucket"
@@ -89,6 +90,51 @@ func TestBucketAddress_DerivedFromSettings(t *testing.T) {
 	}
 }
 
+func TestBucketAddress_FollowsFIPSAndDualStackSettings(t *testing.T) {
+	serveAllHosts(t, func(w http.ResponseWriter, r *http.Request) {
+		if strings.HasPrefix(r.Host, "moved.") && !strings.Contains(r.Host, "us-west-2") {
+			w.Header().Set("X-Amz-Bucket-Region", "us-west-2")
+			s3Error(w, 301, "PermanentRedirect")
+		} else {
+			serveObject(w, r, r.Host)
+		}
+	})
+	t.Setenv("AWS_CONFIG_FILE", tempFile(t, "[profile both]\nuse_fips_endpoint = true\nuse_dualstack_endpoint = true\n"))
+	for _, c := range []struct{ fips, dualStack, url, want string }{
+		{"true", "", "s3://logs?region=us-gov-west-1", "logs.s3-fips.us-gov-west-1.amazonaws.com"},
+		{"true", "", "s3://moved", "moved.s3-fips.us-west-2.amazonaws.com"},
+		{"", "true", "s3://logs?region=eu-west-1", "logs.s3.dualstack.eu-west-1.amazonaws.com"},
+		{"", "true", "s3://logs?region=cn-north-1", "logs.s3.dualstack.cn-north-1.amazonaws.com.cn"},
+		{"", "", "s3://logs?profile=both", "logs.s3-fips.dualstack.us-east-1.amazonaws.com"},
+		{"false", "", "s3://logs?profile=both", "logs.s3.dualstack.us-east-1.amazonaws.com"},
+		{"true", "true", "s3://logs?endpoint=https://own.example", "own.example"},
+	} {
+		t.Setenv("AWS_USE_FIPS_ENDPOINT", c.fips)
+		t.Setenv("AWS_USE_DUALSTACK_ENDPOINT", c.dualStack)
+		wantResponses(t, open(t, c.url), c.want)
+	}
+}
+
+func TestAzureAccount_IsTheOneThatRequestsReach(t *testing.T) {
+	isolateEnvironment(t)
+	t.Setenv("AZURE_STORAGE_ACCOUNT", "variable")
+	const withKey = "AccountName=string;AccountKey=a2V5"
+	for _, c := range []struct{ connection, query, want string }{
+		{"", "", "variable"},
+		{"", "?account=root", "root"},
+		{"", "?endpoint=https://own.example", "variable"},
+		{"", "?endpoint=https://host-secondary.blob.core.windows.net", "host"},
+		{withKey, "", "string"},
+		{withKey, "?account=root", "root"},
+		{"BlobEndpoint=https://host.blob.core.windows.net;SharedAccessSignature=sig=1", "", "host"},
+	} {
+		t.Setenv("AZURE_STORAGE_CONNECTION_STRING", c.connection)
+		if got := open(t, "az://logs"+c.query).AzureAccount(); got != c.want {
+			t.Errorf("%+v: got %q", c, got)
+		}
+	}
+}
+
 func TestCredentials_LoadsAWSProfiles(t *testing.T) {
 	serveAllHosts(t, echoCredentials)
 	// Each run of this script issues a new key, which is about to expire.
@@ -141,6 +187,39 @@ func TestCredentials_RereadsRenewedFile(t *testing.T) {
 	wantResponses(t, b, "renewed in us-east-1")
 }
 
+// fakeEC2Metadata points the AWS SDK at a metadata service on loopback, which offers the key "machine". The service
+// responds to a request only after the function before has returned.
+func fakeEC2Metadata(t *testing.T, before func(*http.Request)) {
+	t.Setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", serve(t, func(w http.ResponseWriter, r *http.Request) {
+		before(r)
+		w.Header().Set("X-Aws-Ec2-Metadata-Token-Ttl-Seconds", "300")
+		if strings.HasSuffix(r.URL.Path, "/role") {
+			fmt.Fprint(w, `{"Code": "Success", "AccessKeyId": "machine", "SecretAccessKey": "s", "Expiration": "2100-01-01T00:00:00Z"}`)
+		} else {
+			fmt.Fprint(w, "role")
+		}
+	}))
+	t.Setenv("AWS_EC2_METADATA_DISABLED", "false")
+}
+
+// With a hop limit of 1, the response to the request for a session token never reaches a container. The SDK then
+// takes seconds to fall back to the older protocol.
+func TestCredentials_FindsEC2RoleInContainer(t *testing.T) {
+	serveAllHosts(t, func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("Authorization") == "" {
+			s3Error(w, 403, "AccessDenied")
+		} else {
+			echoCredentials(w, r)
+		}
+	})
+	fakeEC2Metadata(t, func(r *http.Request) {
+		if r.Method == http.MethodPut {
+			<-r.Context().Done()
+		}
+	})
+	wantResponses(t, open(t, "s3://logs"), "machine in us-east-1")
+}
+
 func TestCredentials_EC2InstanceRoleIsOptional(t *testing.T) {
 	var private atomic.Bool
 	serveAllHosts(t, func(w http.ResponseWriter, r *http.Request) {
@@ -151,24 +230,32 @@ func TestCredentials_EC2InstanceRoleIsOptional(t *testing.T) {
 		}
 	})
 	awake := make(chan struct{})
-	t.Setenv("AWS_EC2_METADATA_DISABLED", "false")
-	t.Setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", serve(t, func(w http.ResponseWriter, r *http.Request) {
-		<-awake
-		w.Header().Set("X-Aws-Ec2-Metadata-Token-Ttl-Seconds", "300")
-		if strings.HasSuffix(r.URL.Path, "/role") {
-			fmt.Fprint(w, `{"Code": "Success", "AccessKeyId": "machine", "SecretAccessKey": "s", "Expiration": "2100-01-01T00:00:00Z"}`)
-		} else {
-			fmt.Fprint(w, "role")
-		}
-	}))
+	fakeEC2Metadata(t, func(*http.Request) { <-awake })
 	b := open(t, "s3://logs")
 	wantResponses(t, b, "")
 	close(awake)
 	private.Store(true)
-	for range 10 { // try several times, because a busy machine may exceed metadataServiceTimeout
-		b.Stat(t.Context(), "a") //nolint:errcheck // the next request is checked
-	}
 	wantResponses(t, b, "machine in us-east-1")
+}
+
+func TestCredentials_LongLookupHasCooldown(t *testing.T) {
+	isolateEnvironment(t)
+	synctest.Test(t, func(t *testing.T) {
+		var timeouts []time.Duration
+		b := open(t, "s3://logs").(*cloudBucket)
+		b.newClient = func(_ context.Context, timeout time.Duration) (providerClient, error) {
+			timeouts = append(timeouts, timeout)
+			return &s3Client{}, nil
+		}
+		for _, pause := range []time.Duration{0, 0, longMetadataCooldown} {
+			time.Sleep(pause)
+			err := b.runWithRetries(t.Context(), "a", func(providerClient) error { return classifyResponse(403, "", "") })
+			wantError(t, err, fs.ErrPermission, "no credentials were found")
+		}
+		if got := fmt.Sprint(timeouts); got != "[1s 10s 1s 10s]" {
+			t.Errorf("the lookups had the timeouts %s", got)
+		}
+	})
 }
 
 func TestCredentials_RenewsGoogleTokens(t *testing.T) {

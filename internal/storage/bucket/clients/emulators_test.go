@@ -63,6 +63,7 @@ func TestBucket_ConformsOnEmulators(t *testing.T) {
 				"lost responses":     emulatorTest.lostResponses,
 				"failed upload":      emulatorTest.failedUpload,
 				"copy and delete":    emulatorTest.copyAndDelete,
+				"empty folders":      emulatorTest.emptyFolders,
 				"large copy":         emulatorTest.largeCopy,
 				"missing bucket":     emulatorTest.missingBucket,
 			} {
@@ -311,6 +312,22 @@ func (e emulatorTest) copyAndDelete() {
 	if got := e.data.Get("to"); got != "new" {
 		e.Errorf("the copy holds %q", got)
 	}
+}
+
+func (e emulatorTest) emptyFolders() {
+	for _, key := range []string{"d/a/b/c/1", "d/a/e/1", "d/a2/1", "d/full/1", "d/object"} {
+		must.OK(e.T, e.Create(e.Context(), key, strings.NewReader("")))
+	}
+	must.OK(e.T, e.Delete(e.Context(), "d/a/b/c/1", "d/a/e/1", "d/a2/1"))
+	for _, folder := range []string{"d/a", "d/object", "d/absent"} {
+		must.OK(e.T, e.DeleteEmptyFolder(e.Context(), folder))
+	}
+
+	if e.location.Scheme == location.Azure {
+		wantError(e.T, e.DeleteEmptyFolder(e.Context(), "d/full"), bucket.ErrRefused, "DirectoryIsNotEmpty")
+		e.wantList("d/", "", true, "d/a2/", "d/full/", "d/object")
+	}
+	e.wantList("", "", false, "d/full/1", "d/object")
 }
 
 func (e emulatorTest) largeCopy() {

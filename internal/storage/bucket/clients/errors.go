@@ -58,6 +58,7 @@ var classByErrorCode = map[string]failureClass{
 	"PreconditionFailed":                 classObjectChanged,
 	"InvalidRange":                       classRangePastEnd,
 	"AccessDenied":                       classAccessDenied,
+	"BadDigest":                          classTransient, // the body was damaged on its way
 	"ConditionalRequestConflict":         classTransient,
 	"IncompleteBody":                     classTransient,
 	"InternalError":                      classTransient,

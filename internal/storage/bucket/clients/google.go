@@ -44,7 +44,7 @@ func openGoogle(name string, s bucket.Settings, t limitedTransport) (clientFacto
 		return nil, err
 	}
 
-	return func(context.Context) (_ providerClient, err error) {
+	return func(_ context.Context, metadataTimeout time.Duration) (_ providerClient, err error) {
 		g := gcsClient{
 			http:       t.newHTTPClient(),
 			bucket:     name,
@@ -52,7 +52,7 @@ func openGoogle(name string, s bucket.Settings, t limitedTransport) (clientFacto
 			uploadsURL: endpoint.JoinPath("upload/storage/v1/b", name, "o").String(),
 		}
 		if endpoint.Scheme == "https" { // never send a token without TLS
-			g.tokenSource, err = googleLogin()
+			g.tokenSource, err = googleLogin(metadataTimeout)
 		}
 		return g, err
 	}, nil
@@ -60,7 +60,7 @@ func openGoogle(name string, s bucket.Settings, t limitedTransport) (clientFacto
 
 // googleLogin returns a source of access tokens. It uses a key file, the login of the gcloud tool, or the
 // machine's service account. It returns nil if it finds no credentials.
-func googleLogin() (oauth2.TokenSource, error) {
+func googleLogin(metadataTimeout time.Duration) (oauth2.TokenSource, error) {
 	found := make(chan oauth2.TokenSource, 1)
 	go func() { // search in a goroutine, because probing for the metadata service can't be cancelled
 		ctx := context.WithValue(context.Background(), oauth2.HTTPClient, loginClient)
@@ -79,7 +79,7 @@ func googleLogin() (oauth2.TokenSource, error) {
 	select {
 	case tokens := <-found:
 		return tokens, nil
-	case <-time.After(metadataServiceTimeout):
+	case <-time.After(metadataTimeout):
 		return nil, nil
 	}
 }

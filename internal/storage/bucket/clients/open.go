@@ -2,13 +2,15 @@ package clients
 
 import (
 	"context"
+	"time"
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// clientFactory finds the credentials, and returns a client that uses them.
-type clientFactory func(context.Context) (providerClient, error)
+// clientFactory finds the credentials, and returns a client that uses them. If none are configured, it waits at most
+// metadataTimeout for the machine's metadata service. Azure's SDK has its own limit.
+type clientFactory func(ctx context.Context, metadataTimeout time.Duration) (providerClient, error)
 
 // cloudProvider describes a cloud's limits and conventions, and how to create its client.
 type cloudProvider struct {
@@ -63,5 +65,10 @@ func (driver) Open(l location.Location, s bucket.Settings) (bucket.Bucket, error
 	if err != nil {
 		return nil, server.toPublicError(l.Key, &requestFailure{class: classRefused, message: err.Error()})
 	}
-	return &cloudBucket{serverState: server, provider: provider, newClient: newClient, clientLock: make(chan struct{}, 1)}, nil
+
+	b := &cloudBucket{serverState: server, provider: provider, newClient: newClient, clientLock: make(chan struct{}, 1)}
+	if l.Scheme == location.Azure {
+		b.azureAccount = findAzureAccount(s)
+	}
+	return b, nil
 }

@@ -27,13 +27,17 @@ import (
 // openFakeBucket opens a bucket with credentials. The bucket's requests go through a proxy to the given handler.
 func openFakeBucket(t *testing.T, scheme string, handle http.HandlerFunc) (*cloudBucket, *storetest.Proxy) {
 	longtest.Skip(t)
+	setFakeCredentials(t)
+	proxy := storetest.NewProxy(t, serve(t, handle))
+	return open(t, scheme+"://bucket?endpoint="+proxy.Endpoint).(*cloudBucket), proxy
+}
+
+func setFakeCredentials(t *testing.T) {
 	isolateEnvironment(t)
 	t.Setenv("AWS_ACCESS_KEY_ID", "user")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", secret)
 	t.Setenv("AZURE_STORAGE_ACCOUNT", "account")
 	t.Setenv("AZURE_STORAGE_SAS_TOKEN", "sig="+secret)
-	proxy := storetest.NewProxy(t, serve(t, handle))
-	return open(t, scheme+"://bucket?endpoint="+proxy.Endpoint).(*cloudBucket), proxy
 }
 
 func serveDigits(w http.ResponseWriter, r *http.Request) { serveObject(w, r, "0123456789") }
@@ -224,6 +228,45 @@ func TestS3_UploadsEqualPartsInParallel(t *testing.T) {
 	upload()
 	b.provider.maxUploadParts = 1
 	wantError(t, b.Create(t.Context(), "a", bytes.NewReader(data)), bucket.ErrRefused, "smaller files")
+}
+
+// The proxy refuses an upload that lacks either header.
+func TestS3_UploadsHaveChecksumAndLength(t *testing.T) {
+	b, proxy := openFakeBucket(t, location.S3, func(w http.ResponseWriter, r *http.Request) {
+		if r.Method != http.MethodPut {
+			s3Error(w, 404, "NoSuchKey")
+		}
+	})
+	for content, want := range map[string]string{"": "1B2M2Y8AsgTpgAmY7PhCfg==", "abc": "kAFQmDzST7DWlj99KOF/cg=="} {
+		proxy.ResetRequests()
+		proxy.InjectOnce(storetest.MatchOps(storetest.OpWrite), storetest.Fault{HTTPStatus: 400, ErrorCode: "BadDigest"})
+		if err := b.Create(t.Context(), "a", strings.NewReader(content)); err != nil {
+			t.Errorf("%q: %v", content, err)
+		} else if got := proxy.Requests()[0].HTTP.Header.Get("Content-Md5"); got != want {
+			t.Errorf("%q has the checksum %q, want %q", content, got, want)
+		}
+	}
+}
+
+func TestS3_DoesNotRepeatConflictingCompletion(t *testing.T) {
+	b, proxy, _ := fakeUploads(t)
+	var completions atomic.Int64
+	proxy.SetFaultHook(func(r storetest.Request) storetest.Fault {
+		switch isCompletion := r.HTTP.Method == http.MethodPost && r.HTTP.URL.Query().Has("uploadId"); {
+		case isCompletion && completions.Add(1) == 1:
+			return storetest.Fault{HTTPStatus: 409, ErrorCode: "ConditionalRequestConflict"}
+		case isCompletion:
+			return storetest.Fault{HTTPStatus: 404, ErrorCode: "NoSuchUpload"}
+		case r.Op == storetest.OpStat:
+			return storetest.Fault{HTTPStatus: 404, ErrorCode: "NoSuchKey"}
+		}
+		return storetest.Fault{}
+	})
+	b.isBucketKnownToExist.Store(true)
+	wantError(t, b.Create(t.Context(), "a", bytes.NewReader(make([]byte, uploadPartBytes+1))), bucket.ErrUnavailable, "409")
+	if n := completions.Load(); n != 1 {
+		t.Errorf("the upload was completed %d times", n)
+	}
 }
 
 func TestS3_CopiesLargeObjectsInParts(t *testing.T) {

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/md5"
+	"encoding/base64"
 	"errors"
 	"net/http"
 	"net/url"
@@ -25,7 +27,7 @@ const s3MaxParts = 10_000
 // are turned off, and obtains credentials from the AWS SDK (see s3_config.go).
 type s3Client struct {
 	bucket           string
-	endpoint         *url.URL
+	endpointInRegion func(region string) *url.URL
 	transport        limitedTransport
 	credentials      aws.CredentialsProvider // nil for unsigned requests
 	configuredRegion string
@@ -79,9 +81,10 @@ func (s *s3Client) newMinioClient(ctx context.Context, region string) (_ *minio.
 		}
 	}
 
-	core, err := minio.NewCore(s.endpoint.Host, &minio.Options{
+	endpoint := s.endpointInRegion(region)
+	core, err := minio.NewCore(endpoint.Host, &minio.Options{
 		Creds:      credentials.NewStaticV4(keys.AccessKeyID, keys.SecretAccessKey, keys.SessionToken),
-		Secure:     s.endpoint.Scheme == "https",
+		Secure:     endpoint.Scheme == "https",
 		Transport:  contextTransport{ctx, s.transport},
 		Region:     region,
 		MaxRetries: 1,
@@ -92,7 +95,7 @@ func (s *s3Client) newMinioClient(ctx context.Context, region string) (_ *minio.
 
 	// By default, minio-go always connects to S3's dual-stack (IPv4 and IPv6) host names. Use them only if the
 	// endpoint has one, because firewalls and private DNS that are set up for the AWS tools may not know them.
-	core.SetS3EnableDualstack(strings.Contains(s.endpoint.Host, ".dualstack."))
+	core.SetS3EnableDualstack(strings.Contains(endpoint.Host, ".dualstack."))
 	return core, nil
 }
 
@@ -175,11 +178,20 @@ func putOptionsWithWriterID(u upload) minio.PutObjectOptions {
 	return minio.PutObjectOptions{UserMetadata: map[string]string{writerIDMetadataKey: u.writerID}}
 }
 
+// contentMD5 returns the Content-MD5 header for an upload. S3 requires a checksum in a bucket with Object Lock, and MD5 is
+// the only one that all compatible servers accept.
+func contentMD5(data []byte) string {
+	sum := md5.Sum(data)
+	return base64.StdEncoding.EncodeToString(sum[:])
+}
+
 func (s *s3Client) putIfAbsent(ctx context.Context, u upload, data []byte) error {
 	options := putOptionsWithWriterID(u)
 	options.SetMatchETagExcept("*") // sends If-None-Match: *
+	// Over plain HTTP, minio-go sends an empty signed body without a Content-Length, which some servers refuse.
+	options.DisableContentSha256 = len(data) == 0
 	return s.callInBucketRegion(ctx, func(c *minio.Core) error {
-		_, err := c.PutObject(ctx, s.bucket, u.key, bytes.NewReader(data), int64(len(data)), "", "", options)
+		_, err := c.PutObject(ctx, s.bucket, u.key, bytes.NewReader(data), int64(len(data)), contentMD5(data), "", options)
 		return err
 	})
 }
@@ -194,8 +206,8 @@ func (s *s3Client) beginUpload(ctx context.Context, u upload) (id string, err er
 
 func (s *s3Client) putPart(ctx context.Context, u upload, n int, data []byte, _ bool) (etag string, err error) {
 	err = s.callInBucketRegion(ctx, func(c *minio.Core) error {
-		body := bytes.NewReader(data)
-		part, err := c.PutObjectPart(ctx, s.bucket, u.key, u.multipartID, n+1, body, int64(len(data)), minio.PutObjectPartOptions{})
+		options := minio.PutObjectPartOptions{Md5Base64: contentMD5(data)}
+		part, err := c.PutObjectPart(ctx, s.bucket, u.key, u.multipartID, n+1, bytes.NewReader(data), int64(len(data)), options)
 		etag = part.ETag
 		return err
 	})
@@ -214,6 +226,11 @@ func (s *s3Client) completeUpload(ctx context.Context, u upload, etags []string)
 
 	return s.callInBucketRegion(ctx, func(c *minio.Core) error {
 		_, err := c.CompleteMultipartUpload(ctx, s.bucket, u.key, u.multipartID, parts, options)
+		// After this error, S3 requires a new upload, so only the caller can try again.
+		if resp := minio.ToErrorResponse(err); resp.Code == "ConditionalRequestConflict" {
+			f := classifyResponse(resp.StatusCode, resp.Code, "another writer has interfered with the upload")
+			return &requestFailure{class: classRefused, kindOverride: bucket.ErrUnavailable, message: f.message}
+		}
 		return err
 	})
 }

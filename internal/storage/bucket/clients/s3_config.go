@@ -28,7 +28,7 @@ const credentialRenewalMargin = time.Minute
 // openS3 opens a bucket. It finds the credentials, region and endpoint in the same way as the AWS CLI.
 func openS3(name string, s bucket.Settings, t limitedTransport) (clientFactory, error) {
 	redirected := new(atomic.Pointer[string]) // shared, so that a client with renewed credentials remembers the region
-	newClient := func(ctx context.Context) (providerClient, error) {
+	newClient := func(ctx context.Context, metadataTimeout time.Duration) (providerClient, error) {
 		cfg, err := config.LoadDefaultConfig(ctx,
 			config.WithSharedConfigProfile(s.Profile),
 			config.WithRegion(s.Region),
@@ -46,12 +46,12 @@ func openS3(name string, s bucket.Settings, t limitedTransport) (clientFactory, 
 
 		c := &s3Client{
 			bucket:           name,
-			endpoint:         endpoint,
+			endpointInRegion: endpoint,
 			configuredRegion: cfg.Region,
 			redirectedRegion: redirected,
 			transport:        withCABundle(t, cfg),
 		}
-		if hasAWSCredentials(ctx, cfg.Credentials) {
+		if hasAWSCredentials(ctx, cfg.Credentials, metadataTimeout) {
 			c.credentials = cfg.Credentials
 		}
 		return c, ctx.Err()
@@ -59,9 +59,9 @@ func openS3(name string, s bucket.Settings, t limitedTransport) (clientFactory, 
 	return newClient, s3utils.CheckValidBucketName(name)
 }
 
-// s3Endpoint returns the server's URL. The settings take precedence over the environment, which takes precedence over
-// the AWS profile. The default is Amazon's own server.
-func s3Endpoint(ctx context.Context, s bucket.Settings, cfg aws.Config) (*url.URL, error) {
+// s3Endpoint returns a function that gives the server's URL for a region. The settings take precedence over the
+// environment, which takes precedence over the AWS profile. The default is Amazon's own server.
+func s3Endpoint(ctx context.Context, s bucket.Settings, cfg aws.Config) (func(region string) *url.URL, error) {
 	var configured string
 	if ignored, _, _ := config.GetIgnoreConfiguredEndpoints(ctx, cfg.ConfigSources); !ignored { //nolint:errcheck // it only reads fields
 		var fromProfile string
@@ -73,14 +73,48 @@ func s3Endpoint(ctx context.Context, s bucket.Settings, cfg aws.Config) (*url.UR
 		configured = cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), fromProfile, aws.ToString(cfg.BaseEndpoint))
 	}
 
-	endpoint, err := bucket.ParseEndpoint(cmp.Or(s.Endpoint, configured, "https://s3.amazonaws.com"))
+	configured = cmp.Or(s.Endpoint, configured)
+	if configured == "" {
+		return amazonEndpoint(cfg), nil
+	}
+
+	endpoint, err := bucket.ParseEndpoint(configured)
 	if err != nil {
 		return nil, err
 	}
 	if endpoint.Path != "" {
 		return nil, errors.New("the URL of an S3 endpoint must not include a path: remove what follows its host and port")
 	}
-	return endpoint, nil
+	return func(string) *url.URL { return endpoint }, nil
+}
+
+// amazonEndpoint is like s3Endpoint, but for Amazon's own servers. It follows AWS_USE_FIPS_ENDPOINT and
+// AWS_USE_DUALSTACK_ENDPOINT, or else the profile's settings of the same names.
+func amazonEndpoint(cfg aws.Config) func(region string) *url.URL {
+	var fips aws.FIPSEndpointState
+	var dualStack aws.DualStackEndpointState
+	for _, source := range cfg.ConfigSources { // in order of precedence
+		switch source := source.(type) {
+		case config.EnvConfig:
+			fips = cmp.Or(fips, source.UseFIPSEndpoint)
+			dualStack = cmp.Or(dualStack, source.UseDualStackEndpoint)
+		case config.SharedConfig:
+			fips = cmp.Or(fips, source.UseFIPSEndpoint)
+			dualStack = cmp.Or(dualStack, source.UseDualStackEndpoint)
+		}
+	}
+
+	service := "s3"
+	if fips == aws.FIPSEndpointStateEnabled {
+		service += "-fips"
+	}
+	if dualStack == aws.DualStackEndpointStateEnabled {
+		service += ".dualstack"
+	}
+	// For a region with another domain, as in China, minio-go replaces the host from its own table.
+	return func(region string) *url.URL {
+		return &url.URL{Scheme: "https", Host: service + "." + region + ".amazonaws.com"}
+	}
 }
 
 // withCABundle returns a transport that trusts the certificate authorities in AWS_CA_BUNDLE, or in the ca_bundle
@@ -97,11 +131,11 @@ func withCABundle(t limitedTransport, cfg aws.Config) limitedTransport {
 
 // hasAWSCredentials reports whether AWS credentials are available: either they are configured, or the machine has an
 // EC2 instance role.
-func hasAWSCredentials(ctx context.Context, provider aws.CredentialsProvider) bool {
+func hasAWSCredentials(ctx context.Context, provider aws.CredentialsProvider, metadataTimeout time.Duration) bool {
 	if !aws.IsCredentialsProvider(provider, (*ec2rolecreds.Provider)(nil)) {
 		return true
 	}
-	ctx, cancel := context.WithTimeout(ctx, metadataServiceTimeout)
+	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
 	_, err := provider.Retrieve(ctx)
 	return err == nil

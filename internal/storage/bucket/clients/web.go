@@ -210,3 +210,11 @@ func (w *webBucket) Copy(_ context.Context, _ bucket.Object, to string) error {
 
 // Delete implements bucket.Bucket. It always fails.
 func (w *webBucket) Delete(context.Context, ...string) error { return w.toPublicError("", errReadOnly) }
+
+// DeleteEmptyFolder implements bucket.Bucket.
+func (w *webBucket) DeleteEmptyFolder(context.Context, string) error {
+	return w.toPublicError("", errReadOnly)
+}
+
+// AzureAccount implements bucket.Bucket.
+func (w *webBucket) AzureAccount() string { return "" }

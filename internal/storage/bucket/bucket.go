@@ -104,7 +104,8 @@ type Settings struct {
 	Profile  string // S3 only
 	Account  string // Azure only
 	// IsClusterStore is true if the bucket is a cluster's store. Leader elections depend on the store, so requests to
-	// it are never queued behind other requests, and are retried for only about a second.
+	// it are never queued behind other requests, and are retried for only about a second. A read or a small write that
+	// gets no response is repeated after two seconds.
 	IsClusterStore bool
 	// CheckRedirect is called when a web server redirects, and may refuse the new URL. It receives the URL without the
 	// query. If CheckRedirect is nil, all redirects are followed, except from https to http. Clients of cloud buckets

@@ -215,6 +215,7 @@ func (b *cloudBucket) List(ctx context.Context, prefix, after string, oneLevel b
 
 // listPage returns one page of a listing. It leaves out the placeholder objects that stand for folders.
 func (b *cloudBucket) listPage(ctx context.Context, q listRequest) (page []bucket.Object, next string, err error) {
+	ctx = b.withEarlyRetries(ctx)
 	err = b.runWithRetries(ctx, q.prefix, func(c providerClient) (err error) {
 		page, next, err = c.listPage(ctx, q)
 		if hasClass(err, classObjectMissing) {
@@ -262,7 +263,7 @@ func (b *cloudBucket) Read(ctx context.Context, o bucket.Object, offset, length 
 	if isFolderKey(o.Key) {
 		return nil, b.toPublicError(o.Key, &requestFailure{class: classObjectMissing})
 	}
-	return b.openRangeReader(ctx, b.getRange, o, offset, length)
+	return b.openRangeReader(b.withEarlyRetries(ctx), b.getRange, o, offset, length)
 }
 
 func (b *cloudBucket) getRange(ctx context.Context, o bucket.Object, offset, length int64) (r rangeResponse, err error) {

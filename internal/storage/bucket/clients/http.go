@@ -6,7 +6,10 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"sync/atomic"
 	"time"
+
+	"github.com/millrace/millrace/internal/base/doubling"
 )
 
 const connectTimeout = 10 * time.Second
@@ -60,6 +63,30 @@ func (t limitedTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 
 var errStalled = errors.New("the connection has stalled")
 
+const (
+	// firstStoreStallTimeout is the first stall timeout of a small request to a cluster's store. Even a healthy cloud leaves
+	// a request unanswered now and then, and a coordinator gives up on its store after five seconds. AWS recommends
+	// repeating a small request after two seconds, and again after four more.
+	firstStoreStallTimeout = 2 * time.Second
+	// storeStallTimePerMiB extends that timeout for a large body, which may still be in the network's buffers.
+	storeStallTimePerMiB = time.Second
+)
+
+// stallCountKey is the context key of an *atomic.Int32, which counts the requests of one operation that have stalled.
+type stallCountKey struct{}
+
+// withEarlyRetries returns the context for one operation. In a cluster's store, the operation's requests then have a
+// stall timeout that starts at firstStoreStallTimeout and doubles with each stall, so that a slow server still succeeds.
+//
+// The server may yet carry out an abandoned request, so this suits only reads and single conditional writes. A late
+// deletion could remove a new object of the same name, and completing a multipart upload may take long.
+func (s *serverState) withEarlyRetries(ctx context.Context) context.Context {
+	if !s.isClusterStore {
+		return ctx
+	}
+	return context.WithValue(ctx, stallCountKey{}, new(atomic.Int32))
+}
+
 // sendWithStallTimeout sends a request, and cancels it if no bytes move for the idle timeout. A single timer covers
 // sending the body, waiting for the response and reading the response, so a slow transfer may take any time.
 func (t limitedTransport) sendWithStallTimeout(req *http.Request) (*http.Response, error) {
@@ -67,9 +94,20 @@ func (t limitedTransport) sendWithStallTimeout(req *http.Request) (*http.Respons
 	if req.Method != http.MethodGet && req.Method != http.MethodHead {
 		idle *= 2 // allow more time, because the server copies or stores data before it responds
 	}
+	stalls, retriesEarly := req.Context().Value(stallCountKey{}).(*atomic.Int32)
+	if retriesEarly {
+		first := firstStoreStallTimeout + time.Duration(max(req.ContentLength, 0)>>20)*storeStallTimePerMiB
+		idle = doubling.Delay(first, idle, int(stalls.Load()))
+	}
 
 	ctx, cancel := context.WithCancelCause(req.Context())
-	stallTimer := time.AfterFunc(idle, func() { cancel(errStalled) })
+	stallTimer := time.AfterFunc(idle, func() {
+		if retriesEarly {
+			stalls.Add(1)
+			t.base.CloseIdleConnections() // the retry needs a new connection, because the open ones may be dead too
+		}
+		cancel(errStalled)
+	})
 	req = req.WithContext(ctx)
 	if req.ContentLength > 0 {
 		req.Body = stallDetectingRequestBody{req.Body, stallTimer, idle}

@@ -68,6 +68,7 @@ func (b *cloudBucket) Create(ctx context.Context, key string, content io.Reader)
 	}
 
 	if last {
+		ctx := b.withEarlyRetries(ctx)
 		err := b.runWithRetries(ctx, key, func(c providerClient) error { return c.putIfAbsent(ctx, u, first) })
 		return b.resolveAmbiguousWrite(ctx, u, err)
 	}

@@ -226,6 +226,37 @@ func TestBucketCommit_SurvivesFaultsOnEmulators(t *testing.T) {
 	}
 }
 
+// In an Azure account with a hierarchical namespace, later jobs would take a leftover directory for the staging folder of
+// a running job.
+func TestBucketCleanup_RemovesStagingDirectories(t *testing.T) {
+	b := storetest.NewBucket(t, "az")
+	b.Setenv()
+	wantNoStaging := func(after string) {
+		t.Helper()
+		if dirs := b.Directories(); !slices.Contains(dirs, "out") || strings.Contains(fmt.Sprint(dirs), stagingPrefix) {
+			t.Errorf("after %s, the directories are %q", after, dirs)
+		}
+	}
+
+	s := emulatorBucketFixture(t, b, commitCases["overwrite"])
+	const leftover = "out/" + stagingPrefix + "old/deep/x" // an earlier version has deleted only the object
+	must.OK(t, s.bucket.Create(t.Context(), leftover, strings.NewReader("")))
+	must.OK(t, s.bucket.Delete(t.Context(), leftover))
+	must.OK(t, s.f.ApplyCommit(t.Context(), s.list))
+	s.wantContents(s.want, 0)
+	wantNoStaging("an overwrite")
+
+	discarded, _ := s.stage("k", &pb.FileSink{IfExists: pb.IfExists_IF_EXISTS_APPEND})
+	must.OK(t, discarded.Discard(t.Context()))
+	wantNoStaging("a discarded job")
+
+	table := bucketTableFolder{discarded}
+	must.Get(discarded.CreateStaging(t.Context()))
+	must.OK(t, s.bucket.Create(t.Context(), table.stagedKey(claimsDirName+"/a/b"), strings.NewReader("")))
+	must.OK(t, table.RemoveJobFiles(t.Context(), nil, false))
+	wantNoStaging("a write to a table")
+}
+
 // Two jobs, j and k, have staged files that they append to the same folder.
 func TestBucketCommit_HandlesConcurrentAppends(t *testing.T) {
 	t.Run("overlapping commits both succeed", func(t *testing.T) {

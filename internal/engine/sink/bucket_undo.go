@@ -200,13 +200,25 @@ func (f *bucketFolder) restoreBackups(ctx context.Context, backups []*workpb.Out
 // removeStaging deletes the marker, and then the rest of the staging folder.
 func (f *bucketFolder) removeStaging(ctx context.Context) error {
 	keys, err := f.listStagedKeys(ctx)
-	if err != nil || len(keys) == 0 {
+	if err != nil {
 		return err
 	}
-	if err := f.bucket.Delete(ctx, f.stagedKey(stagingMarkerName)); err != nil {
+	if len(keys) > 0 {
+		if err := f.bucket.Delete(ctx, f.stagedKey(stagingMarkerName)); err != nil {
+			return err
+		}
+	}
+	return f.deleteLastStagedKeys(ctx, keys)
+}
+
+// deleteLastStagedKeys deletes the staging folder's remaining objects, and then the folder itself, which some buckets
+// keep otherwise. Every later job would examine that folder. It does no other harm, so a failure to delete it is ignored.
+func (f *bucketFolder) deleteLastStagedKeys(ctx context.Context, keys []string) error {
+	if err := f.bucket.Delete(ctx, keys...); err != nil {
 		return err
 	}
-	return f.bucket.Delete(ctx, keys...)
+	_ = f.bucket.DeleteEmptyFolder(ctx, f.keyPrefix+f.stagingFolderName())
+	return nil
 }
 
 func (f *bucketFolder) listStagedKeys(ctx context.Context) (keys []string, err error) {

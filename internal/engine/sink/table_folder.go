@@ -308,7 +308,7 @@ func (b bucketTableFolder) RemoveJobFiles(ctx context.Context, winners []*workpb
 		return nil
 	}
 	keys, err := b.listStagedKeys(ctx)
-	if err != nil || len(keys) == 0 {
+	if err != nil {
 		return err
 	}
 
@@ -335,7 +335,7 @@ func (b bucketTableFolder) RemoveJobFiles(ctx context.Context, winners []*workpb
 	if err := b.bucket.Delete(ctx, indexKeys...); err != nil {
 		return err
 	}
-	return b.bucket.Delete(ctx, rest...)
+	return b.deleteLastStagedKeys(ctx, rest)
 }
 
 // Remove implements TableFolder.

@@ -90,6 +90,8 @@ func (m *memoryStorage) Create(_ context.Context, path string, content []byte) e
 	return create()
 }
 
+func (*memoryStorage) CheckAccount(string) error { return nil }
+
 func (m *memoryStorage) Replace(_ context.Context, path string, content []byte) error {
 	m.lock.Lock()
 	defer m.lock.Unlock()

@@ -230,6 +230,11 @@ func (c *catalogTable) requestTableMetadata(ctx context.Context, path string, bo
 	if !lake.IsLocalOrBucketPath(m.tableFolder) || !location.IsAbs(m.tableFolder) {
 		return nil, m.unsupportedError("its files at "+location.Redacted(m.tableFolder), "a catalog's tables must be in absolute folders, or in buckets at s3://, gs:// or az://")
 	}
+	// A container's name is unique only within its account. With another account, an append would write its files
+	// there, and commit paths at which no other engine finds them.
+	if err := c.storage.CheckAccount(m.Location); err != nil {
+		return nil, err
+	}
 	return m, nil
 }
 

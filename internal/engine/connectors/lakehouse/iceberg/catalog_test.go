@@ -46,7 +46,7 @@ func TestCatalog_ParsesTableURLs(t *testing.T) {
 }
 
 func loadCatalogSnapshot(t *testing.T, rules *netpolicy.Rules, url string) (*lake.Snapshot, error) {
-	table, err := OpenInCatalog(nil, rules, url)
+	table, err := OpenInCatalog(memoryStorage{}, rules, url)
 	if err != nil {
 		return nil, err
 	}
@@ -109,4 +109,34 @@ func TestCatalog_SendsTokensOnlyToNamedAddress(t *testing.T) {
 	}
 	_, err := loadCatalogSnapshot(t, must.Get(netpolicy.ParseRules([]string{"*"})), url("t"))
 	wantError(t, err, "unknown CA")
+}
+
+// Two storage accounts may have containers with the same name.
+func TestCatalog_RefusesTableInOtherAzureAccount(t *testing.T) {
+	t.Setenv("AZURE_STORAGE_CONNECTION_STRING", "")
+	t.Setenv("AZURE_STORAGE_ACCOUNT", "mine")
+	t.Setenv("AZURE_STORAGE_SERVICE_ENDPOINT", "http://127.0.0.1:1") // no request is sent
+	for folder, isRefused := range map[string]bool{
+		"abfss://lake@theirs.dfs.core.windows.net/t":  true,
+		"wasbs://lake@theirs.blob.core.windows.net/t": true,
+		"abfss://lake@mine.dfs.core.windows.net/t":    false,
+		"abfs://lake@MINE.dfs.core.windows.net/t":     false,
+		"az://lake/t@theirs":                          false,
+	} {
+		catalog := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			m := newTableBuilder()
+			m.metadataJSON["location"] = folder
+			must.OK(t, json.NewEncoder(w).Encode(jsonObject{"metadata": m.metadataJSON}))
+		}))
+		defer catalog.Close()
+
+		table := must.Get(OpenInCatalog(lake.NewStorage(nil), nil, "iceberg://"+catalog.Listener.Addr().String()+"/db/t"))
+		_, errExisting := table.Snapshot(t.Context(), lake.SnapshotSelector{})
+		_, errNew := table.FolderForNewTable(t.Context())
+		for _, err := range []error{errExisting, errNew} {
+			if (err != nil) != isRefused || isRefused && !strings.Contains(err.Error(), "?account=theirs") {
+				t.Errorf("%s: got %v", folder, err)
+			}
+		}
+	}
 }

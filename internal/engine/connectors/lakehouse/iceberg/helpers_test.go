@@ -47,6 +47,7 @@ func (m memoryStorage) List(_ context.Context, folder, _ string) iter.Seq2[lake.
 
 func (memoryStorage) Create(context.Context, string, []byte) error  { return fs.ErrPermission }
 func (memoryStorage) Replace(context.Context, string, []byte) error { return fs.ErrPermission }
+func (memoryStorage) CheckAccount(string) error                     { return nil }
 
 func wantError(t testing.TB, err error, text string) {
 	t.Helper()

@@ -65,3 +65,13 @@ func CanonicalPath(path string) string {
 	}
 	return location.Clean(l.String())
 }
+
+// azureAccountInPath returns the storage account that CanonicalPath drops from a path, or "" if there is none.
+func azureAccountInPath(path string) string {
+	if location.Parse(CanonicalPath(path)).Scheme != location.Azure {
+		return ""
+	}
+	_, host, _ := strings.Cut(location.Parse(path).Bucket, "@")
+	account, _, _ := strings.Cut(host, ".")
+	return account
+}

@@ -20,6 +20,9 @@ type Storage interface {
 	Create(ctx context.Context, path string, content []byte) error
 	// Replace is like Create, but overwrites an existing file.
 	Replace(ctx context.Context, path string, content []byte) error
+	// CheckAccount fails if a path, as another engine spells it, names an Azure storage account other than the one that
+	// this storage would use for it.
+	CheckAccount(path string) error
 }
 
 // DirEntry is a file in a folder.

@@ -16,6 +16,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -229,6 +230,24 @@ func (s confinedStorage) Replace(ctx context.Context, path string, content []byt
 	copyErr := b.Copy(ctx, temp, key)
 	deleteErr := b.Delete(ctx, temp.Key)
 	return cmp.Or(copyErr, deleteErr)
+}
+
+// CheckAccount implements Storage.
+func (s confinedStorage) CheckAccount(path string) error {
+	wanted := azureAccountInPath(path)
+	if wanted == "" {
+		return nil
+	}
+	b, _, err := s.roots.Bucket(CanonicalPath(path))
+	if err != nil {
+		return nil // each access to the path fails with this error
+	}
+
+	if configured := b.AzureAccount(); !strings.EqualFold(configured, wanted) {
+		return processor.Ineligible("the table at %s is in the storage account %q, but its container is configured with the account %q: "+
+			"set AZURE_STORAGE_ACCOUNT, or add ?account=%[2]s to the data root", CanonicalPath(path), wanted, configured)
+	}
+	return nil
 }
 
 // tempPathFor returns a temporary name in the same folder as a path. Readers of a table's log ignore such names.

@@ -8,7 +8,7 @@ namespace and for cgroups. It prints its progress to standard error, and Markdow
   pip install -r scripts/bench/python/clusters/requirements.txt
   python scripts/bench/python/clusters                     everything
   python scripts/bench/python/clusters faults --tools ray  one part, for one tool
-  python scripts/bench/python/clusters --redraw            tables and chart from saved results
+  python scripts/bench/python/clusters --redraw            tables from saved results
 """
 
 import argparse
@@ -46,7 +46,6 @@ def parse_flags():
     add("--size", type=float, default=1, help="a factor for the number of items in each job")
     add("--millrace", type=Path, metavar="BINARY", help="a build of scripts/bench/functions to use")
     add("--output", type=Path, default=ROOT / "bin/clusters.json", help="(default: bin/clusters.json)")
-    add("--chart", type=Path, help="an SVG or PNG file (default: beside the output, as SVG)")
     add("--redraw", action="store_true", help="read the output of an earlier run instead of measuring")
     flags = parser.parse_args()
     if unknown := set(flags.parts) - set(PARTS):
@@ -121,7 +120,7 @@ def run_benchmark(flags):
     if "ray" in flags.tools and "faults" in flags.parts and not shutil.which("redis-server"):
         sys.exit("Ray's head needs Redis to survive a fault; to get it: apt install redis-server")
     versions = {"python": platform.python_version()}
-    versions |= package_versions(["matplotlib", *(name for tool in flags.tools for name in PACKAGES[tool])])
+    versions |= package_versions([name for tool in flags.tools for name in PACKAGES[tool]])
 
     isolation.exit_on_signals()
     with ExitStack() as cleanup:
@@ -147,12 +146,7 @@ def main():
     print(report.markdown(results), flush=True)
 
     if wrong := [record for record in results["records"] if "wrong" in record]:
-        sys.exit(f"WRONG ANSWERS in {len(wrong)} measurements, so there is no chart; see {flags.output}")
-    import chart
-
-    path = flags.chart or flags.output.with_suffix(".svg")
-    if chart.draw(results, path):
-        print(f"the chart is in {path}", file=sys.stderr)
+        sys.exit(f"WRONG ANSWERS in {len(wrong)} measurements; see {flags.output}")
     if failed := [record for record in results["records"] if "error" in record]:
         sys.exit(f"{len(failed)} measurements failed; their logs are in {flags.output}")
 

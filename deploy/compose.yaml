@@ -7,7 +7,7 @@
 #
 # The cluster has no TLS, so the port is published only on 127.0.0.1. Every user of this machine
 # can run programs in the workers, and read your folder. For a cluster that others share, see
-# docs/guides/shared-cluster.md.
+# docs/guides/operations.md#share-a-cluster.
 name: millrace
 
 x-program: &program

@@ -16,8 +16,8 @@ ROOT = Path(__file__).resolve().parents[2]
     "page",
     [
         "python/README.md",
-        "docs/guides/python-package.md",
-        "docs/guides/ray-data.md",
+        "docs/guides/python.md",
+        "docs/guides/migrating.md",
         "docs/guides/sources.md",
     ],
 )

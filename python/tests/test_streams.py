@@ -281,9 +281,8 @@ def test_for_each_on_a_cluster(cluster, capfd):
     assert "may repeat its last 40 s" in capfd.readouterr().err
 
 
-def test_the_cookbooks_bulk_insert(tmp_path):
+def test_the_bulk_insert_example(tmp_path):
     script = ROOT / "examples/python/bulk_insert.py"
-    assert script.read_text().split("\n\n\n", 1)[1] in (ROOT / "docs/guides/cookbook.md").read_text()
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     want = {(r["ts"], r["service"]) for r in Log(ROOT / "examples/alert/requests.jsonl").records()}
 

@@ -15,7 +15,7 @@ INTRODUCTION = """\
 <!-- scripts/python reference writes this page from the docstrings. -->
 
 This page describes the functions and classes of the `millrace` package, which the examples import as \
-`mill`. [The guide](../guides/python-package.md) shows how to use them, and \
+`mill`. [The guide](../guides/python.md#use-the-python-package) shows how to use them, and \
 [the job file reference](job-file.md) explains the flags that the options correspond to."""
 
 TABLES = {"Args": "parameter", "Attributes": "attribute", "Raises": "error"}

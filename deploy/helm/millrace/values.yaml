@@ -1,4 +1,4 @@
-# docs/guides/kubernetes.md explains how to use these values. NAME stands for the release's name, followed by
+# docs/guides/install.md explains how to use these values. NAME stands for the release's name, followed by
 # "-millrace" unless it contains that word.
 
 # The container image, with millrace on its PATH. It is required. Give every build its own tag, because workers are

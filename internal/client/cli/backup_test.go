@@ -32,14 +32,6 @@ func (w *workspace) runBackupScript(prelude, to string) commandResult {
 	return w.runToExit(cmd)
 }
 
-func TestBackup_GuideShowsScript(t *testing.T) {
-	guide, err := os.ReadFile("../../../docs/guides/monitor.md")
-	must.OK(t, err)
-	if !strings.Contains(string(guide), readBackupScript(t)) {
-		t.Error("docs/guides/monitor.md must show the code of deploy/backup-store")
-	}
-}
-
 func TestBackup_KeepsOnlyVerifiedCopies(t *testing.T) {
 	longtest.Skip(t)
 	w := newWorkspace(t, nil)

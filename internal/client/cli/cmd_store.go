@@ -28,7 +28,7 @@ const storeLongHelp = `Maintain a coordinator's store: the folder or bucket (--s
 job log and the results.
 
 To back up a store, copy its folders log/, jobs/ and bookmarks/ in that order,
-and check the copy; docs/guides/monitor.md has a script for this. To restore the
+and check the copy; deploy/backup-store is a script for this. To restore the
 store, copy the backup to a new location, run millrace admin store restored on
 the copy, and start the coordinators with that copy as their --store.`
 

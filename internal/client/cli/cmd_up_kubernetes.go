@@ -38,7 +38,7 @@ func (a *app) upKubernetesCommand() *cobra.Command {
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if !o.joinsExistingCluster() || len(args) == 0 {
 			return usageErrorf("up kubernetes only runs a pool, and needs --server and the name of a PodTemplate. " +
-				"To create a cluster, use helm install: see docs/guides/kubernetes.md")
+				"To create a cluster, use helm install: see docs/guides/install.md#install-a-cluster-on-kubernetes")
 		}
 		return a.runUp(cmd.Context(), o, func(launcherEnv) (pool.Launcher, pool.TokenStore, error) {
 			launcher, err := kubernetes.NewLauncher(args[0], append(o.workerArgs(), o.nonDefaultFlagArgs("idle-exit")...))

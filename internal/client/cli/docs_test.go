@@ -112,7 +112,8 @@ func TestDocs_PagesMentionedInSourceExist(t *testing.T) {
 
 func TestDocs_IndexesAreComplete(t *testing.T) {
 	for _, index := range []struct{ folder, pattern string }{
-		{docsDir, "guides/*.md"}, {docsDir, "reference/*.md"}, {projectRoot + "examples/", "*"},
+		{projectRoot, "docs/*.md"}, {projectRoot, "docs/guides/*.md"}, {projectRoot, "docs/reference/*.md"},
+		{projectRoot + "examples/", "*"},
 	} {
 		text := readTextFile(t, index.folder+"README.md")
 		names, err := fs.Glob(os.DirFS(index.folder), index.pattern)

@@ -403,7 +403,7 @@ var (
 	NullKey       = defineKind("null_key", Notice,
 		"a row's whole key is NULL, and all such rows share one row of the table $name. If they represent deletes, as in "+
 			"Debezium's messages, the deleted rows remain in the table: take the key from kafka_key, select op = 'd' AS gone, and "+
-			"add &delete=gone to the URL (see \"Apply a database's changes\" in the Kafka guide)")
+			"add &delete=gone to the URL (see docs/guides/locations.md#apply-a-databases-changes)")
 	UntilStartsOver = defineKind("until_starts_over", Error,
 		"--until now reads all input, even with --$flag: add $1 to read only what is new in each run, "+
 			"or replace --until now with --follow=false to run a job over all input", addFlag("incremental", "true"))

@@ -50,7 +50,7 @@ func TestClient_UsesLoginAndFailsOnPartialResult(t *testing.T) {
 		want string
 	}{
 		{[]string{w.path("submit"), "unused-address"}, "one two\nwords: 1 batches\n"},
-		{[]string{"python3", "-c", loginSnippet(t, "python"), command}, "one two\n"},
+		{[]string{"python3", "-c", string(must.Get(os.ReadFile("../../../examples/python/submit_tls.py"))), command}, "one two\n"},
 		{[]string{"bash", "-c", adapt(loginSnippet(t, "sh")), "bash"}, "one two\n"},
 	}
 

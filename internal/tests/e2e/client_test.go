@@ -52,24 +52,6 @@ func (c *cluster) wantProcessOutput(p *process, want string) {
 
 const pythonClient, pythonClientModules = "examples/python/submit.py", "grpc, grpc_status.rpc_status"
 
-func TestGuide_ShowsCurrentPythonClient(t *testing.T) {
-	script, err := os.ReadFile("../../../" + pythonClient)
-	if err != nil {
-		t.Fatal(err)
-	}
-	guide, err := os.ReadFile("../../../docs/guides/api.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, code, _ := strings.Cut(string(script), "\"\"\"\n\n") // after the docstring
-	if !strings.Contains(string(guide), "```python\n"+code+"```") {
-		t.Errorf("docs/guides/api.md must show the code of %s", pythonClient)
-	}
-	if lines := strings.FieldsFunc(code, func(r rune) bool { return r == '\n' }); len(lines) > 35 {
-		t.Errorf("%s has %d lines of code, want at most 35", pythonClient, len(lines))
-	}
-}
-
 func TestClient_PythonFindsLeader(t *testing.T) {
 	needPython(t, pythonClientModules)
 	p := newParallelEnv(t, map[string]string{"a.txt": "one two\nthree\n", "b.txt": "four\n"}).newFailoverCluster(1)

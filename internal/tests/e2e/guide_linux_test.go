@@ -14,32 +14,41 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 const guidesDir = "../../../docs/guides/"
 
-// serverGuides are the guides that need systemd, a cluster manager or a broker. They have their own tests.
-var serverGuides = []string{"install.md", "ssh.md", "slurm.md", "kubernetes.md", "kafka.md", "postgres.md"}
+// serverGuides are the guides that need systemd, SSH hosts or a cluster manager. They have their own tests.
+var serverGuides = []string{"install.md", "ssh.md"}
 
 // guideStep is one command in a guide. It includes the machine named in the command's prompt, and the output that
 // the guide shows.
 type guideStep struct{ machine, command, output string }
 
 // readGuide returns the commands in a page's console blocks.
-func readGuide(t *testing.T, path string) (steps []guideStep) {
-	text, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+func readGuide(t *testing.T, path string) []guideStep {
+	return parseGuideSteps(t, path, string(must.Get(os.ReadFile(path))))
+}
+
+// readGuideSection returns the commands below one of a guide's second-level headings.
+func readGuideSection(t *testing.T, name, heading string) []guideStep {
+	_, rest, _ := strings.Cut(string(must.Get(os.ReadFile(guidesDir+name))), "\n## "+heading+"\n")
+	section, _, _ := strings.Cut(rest, "\n## ")
+	return parseGuideSteps(t, name+": "+heading, section)
+}
+
+func parseGuideSteps(t *testing.T, source, text string) (steps []guideStep) {
 	prompt := regexp.MustCompile(`(?m)^(\w*)\$ ((?:.*(?:\\|&&)\n)*.*)\n`)
-	for _, block := range regexp.MustCompile("(?s)```console\n(.*?)```").FindAllStringSubmatch(string(text), -1) {
+	for _, block := range regexp.MustCompile("(?s)```console\n(.*?)```").FindAllStringSubmatch(text, -1) {
 		outputs := prompt.Split(block[1], -1)
 		for i, found := range prompt.FindAllStringSubmatch(block[1], -1) {
 			steps = append(steps, guideStep{found[1], found[2], outputs[i+1]})
 		}
 	}
 	if len(steps) == 0 {
-		t.Fatalf("%s has no commands", path)
+		t.Fatalf("%s has no commands", source)
 	}
 	return steps
 }
@@ -111,13 +120,14 @@ func TestGuide_SingleMachinePagesRunAsWritten(t *testing.T) {
 	if err != nil || len(paths) == 0 {
 		t.Fatalf("no guides: %v", err)
 	}
-	for _, path := range paths {
+	for _, path := range append(paths, "testdata/recipes.md") {
 		name := filepath.Base(path)
-		if slices.Contains(networkGuides, name) || slices.Contains(serverGuides, name) {
+		if slices.Contains(serverGuides, name) {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {
 			w, steps := newParallelEnv(t, nil), readGuide(t, path)
+			steps = slices.DeleteFunc(steps, func(s guideStep) bool { return s.machine != "" }) // see networkSections
 			needToolsOf(t, steps)
 			w.copyTracked("examples", "deploy")
 			w.extraEnv = []string{"PATH=" + filepath.Dir(millraceBinary) + ":" + os.Getenv("PATH")}
@@ -143,7 +153,7 @@ func TestGuide_SingleMachinePagesRunAsWritten(t *testing.T) {
 // needToolsOf skips the test if the steps use a tool that is not installed.
 func needToolsOf(t *testing.T, steps []guideStep) {
 	for _, s := range steps {
-		for _, tool := range regexp.MustCompile(`\b(curl|jq|ffmpeg|openssl)\b`).FindAllString(s.command, -1) {
+		for _, tool := range regexp.MustCompile(`\b(curl|jq)\b`).FindAllString(s.command, -1) {
 			needTool(t, tool, "Debian's "+tool)
 		}
 		if strings.Contains(s.command, "grpcurl") {

@@ -8,8 +8,8 @@ import (
 	"testing"
 )
 
-// networkGuides are the guides that run on several machines, which their prompts name.
-var networkGuides = []string{"shared-cluster.md", "standby.md"}
+// networkSections are the sections of operations.md that run on several machines, which their prompts name.
+var networkSections = []string{"Share a cluster", "Add a standby"}
 
 // machineSetupScript is the start of a script that simulates one machine. It mounts the machine's own disk at /srv, the data
 // that all machines share at /srv/data and, on coordinators, a shared disk at /mnt. It replaces scp with a plain copy to
@@ -28,9 +28,9 @@ func TestGuide_MultiMachinePagesRunAsWritten(t *testing.T) {
 	if err := exec.Command("bwrap", "--unshare-user", "--disable-userns", "--ro-bind", "/", "/", "test", "-d", "/srv").Run(); err != nil {
 		t.Skipf("SKIPPED: the guides need bubblewrap: %v", err)
 	}
-	for _, name := range networkGuides {
-		t.Run(name, func(t *testing.T) {
-			newNetwork(newParallelEnv(t, nil)).followGuideOnMachines(readGuide(t, guidesDir+name))
+	for _, heading := range networkSections {
+		t.Run(heading, func(t *testing.T) {
+			newNetwork(newParallelEnv(t, nil)).followGuideOnMachines(readGuideSection(t, "operations.md", heading))
 		})
 	}
 }

@@ -29,11 +29,9 @@ func TestGuide_ReadmeRunsAsWritten(t *testing.T) {
 	needTool(t, "python3", "Python")
 	w := newParallelEnv(t, nil)
 	w.copyTracked(".")
-	grpcurlPath, err := grpcurl()
-	must.OK(t, err)
 
 	// Clear MAKELEVEL, or the README's make would print "Entering directory" when make runs this test.
-	w.extraEnv = []string{"MAKELEVEL=", "PATH=" + os.Getenv("PATH") + ":" + filepath.Dir(grpcurlPath)}
+	w.extraEnv = []string{"MAKELEVEL="}
 	w.followGuide(readmeSteps(t))
 }
 

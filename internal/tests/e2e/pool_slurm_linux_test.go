@@ -155,7 +155,7 @@ func TestLauncher_SlurmGuideRunsAsWritten(t *testing.T) {
 	s.copyTracked("examples/weather")
 	s.wantExit(s.runOnLogin("millrace up slurm -- --partition=none"), 2, "", "invalid partition")
 	s.wantExit(s.runOnLogin("millrace up slurm -- --exclusive job.sh"), 2, "", "check the arguments after --")
-	for _, step := range readGuide(t, guidesDir+"slurm.md") {
+	for _, step := range readGuideSection(t, "ssh.md", "Run on Slurm") {
 		if command, background := strings.CutSuffix(step.command, " &"); background {
 			// Change the flags so that one worker stays alive for the checks below.
 			command = strings.Replace(command, "--max 20", "--max 1 --idle-exit 1h", 1)

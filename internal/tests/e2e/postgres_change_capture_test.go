@@ -90,7 +90,7 @@ func TestPostgres_ChangeCaptureFromKafkaMirrorsTable(t *testing.T) {
 	needSQL(t)
 	broker := parallelWithKafka(t)
 	w := newLongEnv(t, nil)
-	guide, err := os.ReadFile("../../../docs/guides/kafka.md")
+	guide, err := os.ReadFile("../../../docs/guides/locations.md")
 	commands := regexp.MustCompile(`millrace run "([^"]+)" kafka://kafka:9092/(\S+) \\\n  -o 'postgres://me@db/shop\?table=customers(\S+delete=\w+)'`).FindAllStringSubmatch(string(guide), -1)
 	if len(commands) != 2 {
 		t.Fatalf("the guide has %d commands: %v", len(commands), err)

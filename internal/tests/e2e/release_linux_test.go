@@ -7,7 +7,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"runtime"
 	"strings"
 	"testing"
@@ -24,7 +23,7 @@ func TestRelease_EachPackageRunsReadme(t *testing.T) {
 	for i, installation := range []struct{ name, command string }{
 		{"archive", `PREFIX=. sh "$RELEASE/install.sh" && test -s share/man/man1/millrace.1`},
 		{"deb", `dpkg-deb --extract "$RELEASE"/*_` + runtime.GOARCH + `.deb . && PATH=$PWD/usr/bin:$PATH`},
-		{"wheel", `python3 -m venv .venv && PATH=$PWD/.venv/bin:$PATH && pip install --quiet --only-binary :all: "$RELEASE"/*"$(uname -m).whl"`},
+		{"wheel", `python3 -m venv .venv && PATH=$PWD/.venv/bin:$PATH && pip install --quiet --only-binary :all: "$(echo "$RELEASE"/*"$(uname -m).whl")[grpc]"`},
 	} {
 		t.Run(installation.name, func(t *testing.T) {
 			w := newParallelEnv(t, nil)
@@ -44,12 +43,10 @@ func TestRelease_EachPackageRunsReadme(t *testing.T) {
 			}
 			w.extraEnv = []string{"RELEASE=" + *releaseDir, "PATH=" + w.dir + "/bin:" + tools}
 			steps := []guideStep{{command: "mkdir bin && " + installation.command, output: "…"}}
-			// Skip the steps that need Go or grpcurl, including those that use the Go worker and grpcurl's job, "hello".
-			needsMoreTools := regexp.MustCompile(`^go |^bin/service |^grpcurl | hello$|pip install`)
 			// The installations run in parallel, so each needs its own ports.
 			adaptCommand := strings.NewReplacer("make demo", "scripts/demo report.html", "127.0.0.1:750", fmt.Sprint("127.0.0.1:", 756+i))
 			for _, step := range readmeSteps(t) {
-				if needsMoreTools.MatchString(step.command) || step == readmePythonStep && installation.name != "wheel" {
+				if strings.Contains(step.command, "pip install") || step == readmePythonStep && installation.name != "wheel" {
 					continue
 				}
 				step.command = adaptCommand.Replace(step.command)

@@ -213,7 +213,7 @@ func TestSSH_GuideRunsAsWritten(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.extraEnv = append(w.extraEnv, "TMPDIR="+w.folders.Temp)
-	w.followGuide(readGuide(t, guidesDir+"ssh.md"))
+	w.followGuide(readGuideSection(t, "ssh.md", "Run a job over SSH"))
 }
 
 // Every invocation fails immediately on the host "a". The host "b" logs in only after the first failures.

@@ -173,14 +173,17 @@ func (f postgresFixture) testJoinsAndPrograms() {
 	f.expectFailure("can't get it beside its input", "run", "--table", "t="+f.tableURL("orders"), "--command", "cat", "shops.csv")
 }
 
-// testGuideCommands runs the commands in docs/guides/postgres.md. Each code block runs in its own folder.
+// testGuideCommands runs the commands in docs/guides/locations.md#read-and-write-postgresql. Each code block runs in
+// its own folder.
 func (f postgresFixture) testGuideCommands() {
 	f.runPsql(`CREATE TABLE orders (id serial, note text, updated_at timestamptz NOT NULL DEFAULT now()); INSERT INTO orders (note) VALUES ('a gift');
 		CREATE TABLE users AS SELECT 1 AS user_id, 'AT' AS country; CREATE SCHEMA reports`)
-	page, err := os.ReadFile("../../../docs/guides/postgres.md")
+	page, err := os.ReadFile("../../../docs/guides/locations.md")
 	must.OK(f, err)
+	_, section, _ := strings.Cut(string(page), "\n## Read and write PostgreSQL\n")
+	section, _, _ = strings.Cut(section, "\n## ")
 	text := strings.NewReplacer("postgres://me@db/shop", f.databaseURL, "postgres://me@reports/shop?table=",
-		f.tableURL("reports."), "\nmillrace run", "\n$0 run").Replace(string(page))
+		f.tableURL("reports."), "\nmillrace run", "\n$0 run").Replace(section)
 	for i, block := range regexp.MustCompile("(?s)```sh\n(\\$0 run.*?)```").FindAllStringSubmatch(text, -1) {
 		f.writeFile(fmt.Sprint(i, "/clicks/a.json"), `{"user_id": 1}`)
 		f.mustRun(f.programCommand("sh", "-ec", fmt.Sprint("cd ", i, "\n", block[1]), f.millraceCommand().Path))

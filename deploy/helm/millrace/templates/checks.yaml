@@ -35,7 +35,7 @@
 {{- fail "coordinator.store contains credentials: put them into a Secret, and name it in coordinator.envFrom" }}
 {{- end }}
 {{- if and .Values.clients (not .Values.certManager) }}
-{{- fail "clients needs certManager: true. Without cert-manager, create their Secrets as docs/guides/kubernetes.md shows" }}
+{{- fail "clients needs certManager: true. Without cert-manager, create their Secrets as docs/guides/install.md#install-a-cluster-on-kubernetes shows" }}
 {{- end }}
 {{- include "millrace.checkArgs" (list "coordinator.args" $c.args "store|share-store|listen|gossip|advertise|join|metrics|probe-listen") }}
 {{- include "millrace.checkPod" (list "coordinator.pod" $c.pod "serviceAccount" "serviceAccountName") }}

@@ -42,7 +42,7 @@ func newInClusterClient() (*apiClient, error) {
 	namespace, errNamespace := os.ReadFile(filepath.Join(serviceAccountFolder, "namespace"))
 	ca, errCA := os.ReadFile(filepath.Join(serviceAccountFolder, "ca.crt"))
 	if err := cmp.Or(errNamespace, errCA); err != nil {
-		return nil, fmt.Errorf("this command runs only in a pod with a service account; install the Helm chart (see docs/guides/kubernetes.md): %w", err)
+		return nil, fmt.Errorf("this command runs only in a pod with a service account; install the Helm chart (see docs/guides/install.md#install-a-cluster-on-kubernetes): %w", err)
 	}
 
 	roots := x509.NewCertPool()

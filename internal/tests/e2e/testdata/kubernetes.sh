@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # kubernetes.sh CHECKOUT SANDBOX_TESTS: the steps of TestPool_KubernetesFollowsGuide. It runs the commands in
-# docs/guides/kubernetes.md, and breaks the cluster between them. It runs under scripts/hosts/kube-try, with millrace, minio
+# docs/guides/install.md, and breaks the cluster between them. It runs under scripts/hosts/kube-try, with millrace, minio
 # and grpcurl on PATH. SANDBOX_TESTS is the compiled command.test.
 set -euo pipefail
 checkout=$1 image=localhost:5000/millrace workers=app.kubernetes.io/component=worker
@@ -28,8 +28,8 @@ keep_logs() { for log in /var/log/pods/*/*/*.log; do ln -f "$PWD/${log#/var/}" "
 
 # guide HEADING LANGUAGE prints the code blocks below one of the guide's headings.
 guide() {
-  awk -v heading="## $1" -v fence='```'"$2" '/^## / {inside = $0 == heading} /^```/ {code = $0 == fence; next} inside && code' \
-    "$checkout/docs/guides/kubernetes.md" | sed "s|registry.example.org/millrace|$image|" | grep .
+  awk -v heading="### $1" -v fence='```'"$2" '/^###? / {inside = $0 == heading} /^```/ {code = $0 == fence; next} inside && code' \
+    "$checkout/docs/guides/install.md" | sed "s|registry.example.org/millrace|$image|" | grep .
 }
 # follow HEADING runs those commands on the laptop. A person would wait for a forward to start.
 follow() { guide "$1" sh | sed 's/&$/\& echo $! >forwarder; until ss -Hltn sport 7400 | grep -q .; do sleep 0.2; done/' >commands; laptop timeout 600 bash -eo pipefail commands; }

@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/shellword"
 	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -308,7 +309,7 @@ func (a *app) exportDeadLetters(ctx context.Context, conn *connection, job *pb.J
 func incompleteExportError(job *pb.Job, n int64, store string) error {
 	text := view.FormatCount(n, "record is", "records are") + " not exported: the job saved a later step's input, which differs from the original record"
 	if job.GetRetriable() {
-		text += "\n  " + retryCommandHint(job, store).GetText()
+		text += "\n  " + advice.RetryCommandHint(job, store).GetText()
 	}
 	list := "millrace dead list --json " + job.GetId()
 	if store != "" {

@@ -249,22 +249,6 @@ func deadLettersHint(job *pb.Job, store string) string {
 	return view.DeadLettersHint(job) + " " + note.FormatFlag("", "store", store)
 }
 
-// retryAndLimitHints returns hints on how to retry a job. If the argument store is not empty, the suggested commands
-// include it as --store. A cluster's failed jobs already get such hints from the coordinator. The spec may be nil.
-func retryAndLimitHints(job *pb.Job, spec *pb.JobSpec, store string) []*pb.Note {
-	return note.AppendUnique(nil, retryCommandHint(job, store), note.WithValues(advice.ForExceededLimit(job, spec), "store", store))
-}
-
-// retryCommandHint returns a note with the command that retries a job. The wording differs if the retry would repeat
-// finished work.
-func retryCommandHint(job *pb.Job, store string) *pb.Note {
-	kind := note.RetryRun
-	if note.RetryRepeats.FindIn(job.GetNotes()) != nil || note.RetryStartsOver.FindIn(job.GetNotes()) != nil {
-		kind = note.RetryInFull
-	}
-	return kind.New("job", job.GetId(), "store", store)
-}
-
 // canRetryDeadLetters reports whether a job has finished with bad records, and `millrace retry` can process these
 // records again.
 func canRetryDeadLetters(job *pb.Job) bool {
@@ -290,7 +274,7 @@ func (conn *connection) formatJobReport(job *pb.Job, waiting []string) string {
 
 	isRetriableRun := isLocalRun(conn.jobJournal) && job.GetRetriable()
 	if isRetriableRun || canRetryDeadLetters(job) {
-		view.WriteHints(&b, note.Texts(retryAndLimitHints(job, nil, conn.journalStoreURL))...)
+		view.WriteHints(&b, note.Texts(advice.ForRetry(job, nil, conn.journalStoreURL))...)
 	}
 	return view.OmitRepeatedErrors(b.String(), "")
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/note"
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
@@ -202,7 +203,7 @@ func (a *app) reportNothingToRetry(ctx context.Context, locator *jobLocator, job
 		state = "complete"
 		switch earlier, err := locator.findNewestRetriableJob(ctx); {
 		case err == nil:
-			hint := retryCommandHint(earlier.Job, location.Redacted(locator.storeURL))
+			hint := advice.RetryCommandHint(earlier.Job, location.Redacted(locator.storeURL))
 			return failureError(fmt.Errorf("job %s is complete, but the earlier job %s is not: %s\n  %s", view.Sanitize(job.GetId()),
 				earlier.Job.GetId(), view.Sanitize(earlier.Job.GetTitle()), hint.GetText()))
 		case !errors.Is(err, journal.ErrNotFound):

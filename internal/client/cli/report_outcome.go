@@ -140,7 +140,7 @@ func (r *jobReporter) printSummary() error {
 	// After `submit --wait`, end with a hint on how to retry the bad records.
 	submittedToCluster := r.spec != nil && r.summary.GetLocal() == nil
 	if submittedToCluster && canRetryDeadLetters(job) {
-		hints := note.Texts(retryAndLimitHints(job, r.spec, ""))
+		hints := note.Texts(advice.ForRetry(job, r.spec, ""))
 		defer view.WriteHints(r.app.stderr, hints...)
 	}
 
@@ -199,7 +199,7 @@ func (r *jobReporter) localRetryHints() (hints []*pb.Note) {
 	switch {
 	case retryFailedOnChangedInput(job): // add no hint, because failureHints covers this case
 	case !note.InputChanged.Caused(job.GetFailure()), r.spec.GetIncremental():
-		hints = retryAndLimitHints(job, r.spec, r.options.storeURL)
+		hints = advice.ForRetry(job, r.spec, r.options.storeURL)
 	case r.options.acceptsChangedInput:
 		hints = append(hints, note.ClientHint.New("message", "a retry needs this file as it was"))
 	case r.options.isResumed: // a file that changes during the first run hasn't been corrected

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
 	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/runner"
+	"github.com/millrace/millrace/internal/contract/advice"
 )
 
 // resumeLocalRun continues a local run in this process. If the user gave no value for a resource limit, it uses the
@@ -68,6 +69,6 @@ func withRetryAdvice(ctx context.Context, refusal error, o *runOptions) error {
 	if err != nil || !last.Job.GetRetriable() || last.Output.GetReplaces() != version {
 		return refusal
 	}
-	hint := retryCommandHint(last.Job, location.Redacted(o.StoreURL))
+	hint := advice.RetryCommandHint(last.Job, location.Redacted(o.StoreURL))
 	return &exitError{exit.status, fmt.Errorf("%w\n  its job is incomplete; %s", refusal, hint.GetText())}
 }

@@ -220,6 +220,22 @@ func ForSSHFailure(f *pb.Failure) *pb.Note {
 	return nil
 }
 
+// ForRetry returns hints on how to retry a job. If the argument store is not empty, the suggested commands include it as
+// --store. A cluster's failed jobs already get such hints from the coordinator. The spec may be nil.
+func ForRetry(job *pb.Job, spec *pb.JobSpec, store string) []*pb.Note {
+	return note.AppendUnique(nil, RetryCommandHint(job, store), note.WithValues(ForExceededLimit(job, spec), "store", store))
+}
+
+// RetryCommandHint returns a note with the command that retries a job. The wording differs if the retry would repeat
+// finished work.
+func RetryCommandHint(job *pb.Job, store string) *pb.Note {
+	kind := note.RetryRun
+	if note.RetryRepeats.FindIn(job.GetNotes()) != nil || note.RetryStartsOver.FindIn(job.GetNotes()) != nil {
+		kind = note.RetryInFull
+	}
+	return kind.New("job", job.GetId(), "store", store)
+}
+
 // ForExceededLimit suggests a retry command with a higher limit if a job has failed on one of its own limits, such as
 // --deadline. Otherwise it returns nil. The spec may be nil.
 func ForExceededLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {

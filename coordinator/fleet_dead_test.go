@@ -120,7 +120,7 @@ func TestDeadWorker_IsExcludedFromCountsAndDrains(t *testing.T) {
 				t.Errorf("got the metric %+v", m)
 			}
 		}
-		if o := w.inspect().Overview; o.Workers+o.Slots != 0 || len(o.Attention) > 0 {
+		if o := w.inspect().Overview; o.Workers+o.Slots != 0 || len(o.Attention) != 1 || o.Attention[0].Worker != "w" {
 			t.Errorf("got the overview %v", o)
 		}
 		if drained, err := w.client.Drain(w.ctx, selectorByLabel("disk", "fast"), -1); err != nil || len(drained) > 0 {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -15,6 +16,8 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/advice"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/redact"
 )
 
@@ -35,7 +38,7 @@ const (
 	// many failed jobs from crowding out a worker under disk pressure.
 	maxAttentionItemsPerKind = 5
 	maxAttentionTextBytes    = 300
-	// failedJobDisplayPeriod is how long the overview lists a failed job.
+	// failedJobDisplayPeriod is how long the overview lists a job that has failed, or has finished with failed items.
 	failedJobDisplayPeriod = 24 * time.Hour
 	// waitingJobDisplayDelay is the age at which the overview starts to list a job that has no running batch.
 	waitingJobDisplayDelay = 5 * time.Second
@@ -91,11 +94,13 @@ func (in *inspectCall) buildOverview() *pb.Overview {
 	}
 
 	// Count the jobs, and collect those that need attention.
-	var failed, waiting, behind []*state.Job
+	var failed, partial, waiting, behind []*state.Job
 	for _, j := range in.ledger.State().Jobs {
-		switch {
-		case j.ClientVisibleState() == pb.JobState_JOB_STATE_FAILED && in.now.Sub(j.EndedAt) < failedJobDisplayPeriod:
+		switch hasEndedRecently := j.Phase.HasEnded() && in.now.Sub(j.EndedAt) < failedJobDisplayPeriod; {
+		case hasEndedRecently && j.ClientVisibleState() == pb.JobState_JOB_STATE_FAILED:
 			failed = append(failed, j)
+		case hasEndedRecently && hasUnresolvedFailedItems(j):
+			partial = append(partial, j)
 		case j.Phase.HasEnded():
 			// Other ended jobs are not shown.
 		case in.ledger.HasLeases(j.ID):
@@ -115,12 +120,16 @@ func (in *inspectCall) buildOverview() *pb.Overview {
 
 	// Put the newest failures first. For waiting jobs, the oldest matter most, so their order stays.
 	slices.Reverse(failed)
+	slices.Reverse(partial)
 	items := slices.Concat(
 		in.certificateAttentionItems(),
 		in.jobAttentionItems(failed, in.formatFailure),
 		in.jobAttentionItems(behind, in.formatStreamLag),
-		in.workerAttentionItems(),
+		in.workerAttentionItems(pb.WorkerState_WORKER_STATE_DISK_PRESSURE, pb.WorkerState_WORKER_STATE_SUSPECTED),
+		in.workerAttentionItems(pb.WorkerState_WORKER_STATE_DEAD),
 		in.jobAttentionItems(waiting, in.formatWaitReasons),
+		in.jobAttentionItems(partial, in.formatFailedItems),
+		in.workerAttentionItems(pb.WorkerState_WORKER_STATE_CORDONED),
 	)
 	overview.Attention = items[:min(len(items), maxAttentionItems)]
 	return overview
@@ -143,6 +152,19 @@ func (in *inspectCall) formatStreamLag(j *state.Job) string {
 
 func (in *inspectCall) formatFailure(j *state.Job) string {
 	return "It failed: " + in.buildJobListView(in.callCtx, j).GetFailure().GetMessage()
+}
+
+// hasUnresolvedFailedItems reports whether a job has finished with dead letters that nobody has retried or dropped.
+func hasUnresolvedFailedItems(j *state.Job) bool {
+	return j.ClientVisibleState() == pb.JobState_JOB_STATE_PARTIAL && j.HasBadRecords() && !j.WereDeadLettersDropped()
+}
+
+func (in *inspectCall) formatFailedItems(j *state.Job) string {
+	text := "It finished, but " + english.Plural(int(j.BadRecordCount()), "item", "items") + " failed"
+	if view := in.buildJobListView(in.callCtx, j); view.GetRetriable() && in.isCallerAllowed(in.callCtx, j, actionModify) {
+		return text + "; " + strings.Join(note.Texts(advice.ForRetry(view, nil, "")), "; ")
+	}
+	return text + "."
 }
 
 func (in *inspectCall) formatWaitReasons(j *state.Job) string {
@@ -175,22 +197,26 @@ func (in *inspectCall) jobAttentionItems(jobs []*state.Job, format func(*state.J
 	return list
 }
 
-func needsAttention(s pb.WorkerState) bool {
-	return s == pb.WorkerState_WORKER_STATE_DISK_PRESSURE || s == pb.WorkerState_WORKER_STATE_SUSPECTED
-}
-
-func (in *inspectCall) workerAttentionItems() (list []*pb.Attention) {
+// workerAttentionItems returns an attention item for each worker in one of the states, up to maxAttentionItemsPerKind
+// items.
+func (in *inspectCall) workerAttentionItems(states ...pb.WorkerState) (list []*pb.Attention) {
 	for _, w := range in.workers {
-		if len(list) < maxAttentionItemsPerKind && needsAttention(w.State) {
-			state := formatEnum(w.State)
-			if w.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE {
-				state = "under disk pressure"
-			}
-			text, _ := redact.Secrets(nil).RedactAndTruncate(fmt.Sprintf("It is %s: %s.", state, w.Reason), maxAttentionTextBytes)
+		if len(list) < maxAttentionItemsPerKind && slices.Contains(states, w.State) {
+			text, _ := redact.Secrets(nil).RedactAndTruncate(describeWorkerState(w), maxAttentionTextBytes)
 			list = append(list, &pb.Attention{Worker: w.Name, Text: text})
 		}
 	}
 	return list
+}
+
+func describeWorkerState(w *pb.Worker) string {
+	switch w.State {
+	case pb.WorkerState_WORKER_STATE_DISK_PRESSURE:
+		return "It is under disk pressure: " + w.Reason + "."
+	case pb.WorkerState_WORKER_STATE_CORDONED:
+		return "It is cordoned, so it gets no new batches."
+	}
+	return "It is " + formatEnum(w.State) + ": " + w.Reason + "."
 }
 
 // certificateAttentionItems warns if the coordinator's own certificate is about to expire. It ignores workers'

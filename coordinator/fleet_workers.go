@@ -112,7 +112,7 @@ func (l *leader) handleWorkerChanged(id model.WorkerID) {
 	}
 
 	level := slog.LevelInfo
-	if needsAttention(v.State) {
+	if v.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE || v.State == pb.WorkerState_WORKER_STATE_SUSPECTED {
 		level = slog.LevelWarn
 	}
 	l.logger.Log(context.Background(), level, "worker "+formatEnum(v.State), "worker", string(id),

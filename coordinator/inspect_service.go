@@ -90,7 +90,7 @@ func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb
 func (in *inspectCall) buildResponse(r *pb.InspectRequest) *pb.InspectResponse {
 	workers := in.ledger.WorkerViewsIncludingDead(in.now)
 	for _, v := range workers {
-		if len(r.GetWorkerLists()) > 0 || needsAttention(v.State) {
+		if len(r.GetWorkerLists()) > 0 || v.State != pb.WorkerState_WORKER_STATE_READY {
 			in.workers = append(in.workers, in.buildWorkerView(v))
 		}
 	}

@@ -135,7 +135,7 @@ func TestInspect_FlagsWorkerUnderDiskPressure(t *testing.T) {
 	in := inspectCall{workers: []*pb.Worker{
 		{Name: "a", State: pb.WorkerState_WORKER_STATE_CORDONED}, {Name: "b", State: pb.WorkerState_WORKER_STATE_DISK_PRESSURE, Reason: "it fails"},
 	}}
-	if got := in.workerAttentionItems(); len(got) != 1 || got[0].Worker != "b" || got[0].Text != "It is under disk pressure: it fails." {
+	if got := in.workerAttentionItems(pb.WorkerState_WORKER_STATE_DISK_PRESSURE); len(got) != 1 || got[0].Worker != "b" || got[0].Text != "It is under disk pressure: it fails." {
 		t.Errorf("got %v", got)
 	}
 }

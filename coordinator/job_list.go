@@ -118,14 +118,15 @@ func (l *leader) matchesKeyPrefix(ctx context.Context, j *state.Job, r *pb.ListJ
 	return l.isCallerAllowed(ctx, j, actionView)
 }
 
-// matchesSearch reports whether a job's ID, user or title contains the search text, which must be in lower case. It
-// looks only at fields that the caller may see.
+// matchesSearch reports whether a job's ID, user or title contains the search text, which must be in lower case, or
+// whether the text is the job's state. It looks only at fields that the caller may see.
 func (l *leader) matchesSearch(ctx context.Context, j *state.Job, search string) bool {
 	contains := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }
-	if contains(l.idCodec.format(j.ID)) || contains(j.Settings.User) {
+	if contains(l.idCodec.format(j.ID)) || contains(j.Settings.User) || search == formatEnum(j.ClientVisibleState()) {
 		return true
 	}
-	return contains(wire.JobTitle(j)) && l.isCallerAllowed(ctx, j, actionView)
+	matchesPause := search == "paused" && j.IsPaused && !j.Phase.HasEnded()
+	return (matchesPause || contains(wire.JobTitle(j))) && l.isCallerAllowed(ctx, j, actionView)
 }
 
 // buildJobListView returns the caller's view of a job in a list.

@@ -63,16 +63,21 @@ func (l *Ledger) buildWorkerView(worker *workers.Worker, at model.Time) placemen
 	return view
 }
 
-// SlotUsage counts the attached workers, their slots, and the slots that run a batch.
+// SlotUsage counts the attached workers, their slots, and the slots that run a batch. The idle slots of a worker that
+// takes no new batches, such as a cordoned one, don't count.
 type SlotUsage struct{ Workers, Slots, BusySlots int }
 
 // SlotUsage returns the current use of the workers. It leaves out a worker that only plans.
 func (l *Ledger) SlotUsage() (u SlotUsage) {
 	for _, worker := range l.fleet.All() {
 		if worker.IsAttached && string(worker.ID) != l.cfg.PlanningWorkerName {
+			busy := min(worker.LeasedSlots, worker.Slots)
 			u.Workers++
-			u.Slots += worker.Slots
-			u.BusySlots += min(worker.LeasedSlots, worker.Slots)
+			u.BusySlots += busy
+			u.Slots += busy
+			if worker.State() == pb.WorkerState_WORKER_STATE_READY {
+				u.Slots += worker.Slots - busy
+			}
 		}
 	}
 	return u

@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
 // WorkerToProto converts the ledger's view of a worker for clients. The argument skew is the ledger's State.ClockSkew.
@@ -66,7 +67,7 @@ func MatchingWorkers(all []*pb.Worker, filter *pb.WorkerFilter) (matching []*pb.
 	contains := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }
 
 	for _, w := range all {
-		matchesSearch := contains(w.Name) || contains(w.Host) || contains(w.Zone)
+		matchesSearch := contains(w.Name) || contains(w.Host) || contains(w.Zone) || search == jobspec.EnumShortName(w.State)
 		for name, value := range w.Labels {
 			matchesSearch = matchesSearch || contains(name+"="+value)
 		}

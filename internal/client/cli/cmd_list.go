@@ -42,7 +42,7 @@ func (a *app) listCommand() *cobra.Command {
 	flags.BoolVar(&filter.Live, "live", false, "list only jobs that have not ended")
 	flags.BoolVar(&filter.Ended, "ended", false, "list only jobs that have ended")
 	flags.Var(stateFlag[pb.JobState]{&filter.State}, "state", "list only jobs in this `state`, such as failed, or partial for a job with failed invocations or bad records")
-	flags.StringVar(&filter.Search, "search", "", "list only jobs with this `text` in their ID, name or user")
+	flags.StringVar(&filter.Search, "search", "", "list only jobs with this `text` in their ID, name or user, or as their state")
 	flags.BoolVar(&filter.WithBadRecords, "bad", false, "list only jobs that have dead letters")
 	flags.Uint32Var(&filter.Skip, "skip", 0, "leave out the newest `N` jobs that match")
 	bookmarks := flags.Bool("bookmarks", false, "instead of jobs, list bookmarks: the saved progress of incremental jobs and streams")

@@ -67,7 +67,7 @@ started yet, the table shows why.`,
 	flags.Uint32Var(&kind.Slots, "slots", 0, "with --wanted: assume that a new worker has `n` slots (default: the same as the latest worker)")
 	filter := &pb.WorkerFilter{}
 	flags.Var(stateFlag[pb.WorkerState]{&filter.State}, "state", "list only workers in this `state`")
-	flags.StringVar(&filter.Search, "search", "", "list only workers with this `text` in their name, host, zone or labels")
+	flags.StringVar(&filter.Search, "search", "", "list only workers with this `text` in their name, host, zone or labels, or as their state")
 
 	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, _ []string) error {
 		if !*wanted && (flags.Changed("label") || flags.Changed("slots")) {

@@ -48,7 +48,8 @@ func MatchesFilter(f *pb.ListJobsRequest, job *pb.Job) bool {
 		f.WithBadRecords && job.GetStats().GetCounters().GetRecordsSkipped() == 0:
 		return false
 	}
-	return strings.Contains(strings.ToLower(job.GetId()+"\n"+job.GetTitle()+"\n"+job.GetUser()), strings.ToLower(f.Search))
+	search := strings.ToLower(f.Search)
+	return search == JobStateName(job) || strings.Contains(strings.ToLower(job.GetId()+"\n"+job.GetTitle()+"\n"+job.GetUser()), search)
 }
 
 // JobTable returns a table with one row for each job. Submission times are shown relative to now, such

@@ -152,6 +152,7 @@ func (a *app) serveUntilDone(ctx context.Context, server *http.Server, listener 
 
 func (conn *connection) newWebDataSource(ctx context.Context, id string) web.DataSource {
 	source := web.NewClusterSource(conn.Client, func(err error) error { return conn.wrapRPCError(ctx, err) })
+	source.Address = conn.server
 	source.InitialJobID = id
 	source.IsLocalRun = isLocalRun(conn.jobJournal)
 	return source

@@ -6,10 +6,12 @@ import (
 	"crypto/subtle"
 	"encoding/base64"
 	"fmt"
+	"html"
 	"net/http"
 	"net/url"
 	"path"
 	"strings"
+	"time"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -63,26 +65,56 @@ func (s *Site) actionHandler(a buttonAction) http.HandlerFunc {
 			return
 		}
 
-		if err := s.source.performAction(r.Context(), a, name); err != nil {
+		if err := s.performAndAwaitAction(r.Context(), a, name); err != nil {
 			s.writeErrorPage(w, r, fmt.Sprintf("Can't %s %s", a.verb, name), err)
 			return
 		}
-		s.cache.invalidate()
 
-		back := s.jobPath(name)
-		if a.targetKind == targetWorkers {
-			back = s.RootPath() + "cluster"
-		}
-		// Go back to the referring URL, so that a list keeps its filters, and a worker's page stays open. A drained
-		// worker will soon have no page.
-		from, err := url.Parse(r.Referer())
-		fromOwnPage := err == nil && a.verb != "drain" && from.Path == s.RootPath()+a.targetKind+"/"+name
-		fromDefaultPage := err == nil && from.Path == back
-		if fromOwnPage || fromDefaultPage {
-			back = from.RequestURI()
+		back := s.pathAfterAction(a, name, r.Referer())
+		if r.PostFormValue("entered") != "" { // the user has typed the key, so the browser doesn't have it yet
+			s.serveLoginPage(w, back)
+			return
 		}
 		http.Redirect(w, r, back, http.StatusSeeOther)
 	}
+}
+
+// actionPatience is how long a button waits for its action. It is longer than pagePatience, because an action is written
+// to the store.
+const actionPatience = 5 * time.Second
+
+// performAndAwaitAction performs an action. If the coordinator is slow, the action continues after the function has
+// returned an error, so that an operator can still cancel the job that overloads the coordinator.
+func (s *Site) performAndAwaitAction(ctx context.Context, a buttonAction, name string) error {
+	var err error
+	call := startCall(func(ctx context.Context) {
+		err = s.source.performAction(ctx, a, name)
+		s.cache.invalidate()
+	})
+	if !call.await(ctx, actionPatience) {
+		return fmt.Errorf("the %s has not answered yet, so the action may still take effect", s.coordinatorName())
+	}
+	return err
+}
+
+// pathAfterAction returns the page to show after an action. Its fragment names the element that contains the action's
+// button, to which the pages' script returns the focus.
+func (s *Site) pathAfterAction(a buttonAction, name, referer string) string {
+	back, element := s.jobPath(name), "head"
+	if a.targetKind == targetWorkers {
+		back, element = s.RootPath()+"cluster", "worker-"+name
+	}
+
+	// Go back to the referring URL, so that a list keeps its filters, and a worker's page stays open. A drained worker
+	// will soon have no page.
+	switch from, err := url.Parse(referer); {
+	case err != nil:
+	case from.Path == back:
+		back = from.RequestURI()
+	case from.Path == s.RootPath()+a.targetKind+"/"+name && a.verb != "drain":
+		back, element = from.RequestURI(), "head"
+	}
+	return back + "#" + url.PathEscape(element)
 }
 
 func (s *Site) jobPath(id string) string { return s.RootPath() + "jobs/" + url.PathEscape(id) }
@@ -101,23 +133,28 @@ func (s *Site) hasActionKey(r *http.Request) bool {
 	return constantTimeEqual(path.Base(strings.TrimSpace(r.PostFormValue("key"))), s.actionKey)
 }
 
-// serveLoginPage puts the action key into the browser's local storage. The pages' script takes the key from there and
-// adds it to forms. A cookie would leak the key, because browsers send cookies to every port of a host.
-func (s *Site) serveLoginPage(w http.ResponseWriter) {
-	first := s.RootPath()
+// firstPagePath returns the page to which the printed link leads.
+func (s *Site) firstPagePath() string {
 	if run, ok := s.source.(*RunSource); ok {
-		first = s.jobPath(run.JobID())
-	} else if cluster, ok := s.source.(*ClusterSource); ok && cluster.InitialJobID != "" {
-		first = s.jobPath(cluster.InitialJobID)
+		return s.jobPath(run.JobID())
 	}
+	if cluster, ok := s.source.(*ClusterSource); ok && cluster.InitialJobID != "" {
+		return s.jobPath(cluster.InitialJobID)
+	}
+	return s.RootPath()
+}
 
+// serveLoginPage puts the action key into the browser's local storage, and leads on to the path next. The pages' script
+// takes the key from there and adds it to forms. A cookie would leak the key, because browsers send cookies to every
+// port of a host.
+func (s *Site) serveLoginPage(w http.ResponseWriter, next string) {
 	script := fmt.Sprintf(`localStorage.setItem("millrace-key", %q)`, s.actionKey)
 	hash := sha256.Sum256([]byte(script))
 	w.Header().Set("Content-Security-Policy",
 		"default-src 'none'; img-src data:; script-src 'sha256-"+base64.StdEncoding.EncodeToString(hash[:])+"'")
 	w.Header().Set("Referrer-Policy", "no-referrer")
-	w.Header().Set("Refresh", "0; url="+first)
+	w.Header().Set("Refresh", "0; url="+next)
 	w.Header().Set("Content-Type", htmlContentType)
 	fmt.Fprintf(w, `<!doctype html><html lang="en"><meta name="color-scheme" content="light dark"><link rel="icon" href="data:,">`+
-		`<title>Millrace</title><script>%s</script><a href="%s">Open Millrace</a>`, script, first)
+		`<title>Millrace</title><script>%s</script><a href="%s">Open Millrace</a>`, script, html.EscapeString(next))
 }

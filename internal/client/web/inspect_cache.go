@@ -21,19 +21,19 @@ const (
 	cacheIdleTimeout = 3 * pollInterval
 	// maxCachedRequests is the maximum number of cached responses.
 	maxCachedRequests = 64
-	// coordinatorTimeout limits the wait for the coordinator.
-	coordinatorTimeout = 20 * time.Second
 )
+
+var errNoAnswer = errors.New("it may be stopped, overloaded or cut off from the network")
 
 type inspectFunc func(context.Context, *pb.InspectRequest) (*pb.InspectResponse, error)
 
-// inspectCache serves all open browser tabs with one call to the coordinator per second. It has no goroutine: the first
-// tab whose response is too old makes the call for all tabs.
+// inspectCache serves all open browser tabs with one call to the coordinator per second. The first tab whose response
+// is too old starts the call for all tabs, and calls never overlap.
 type inspectCache struct {
 	inspect inspectFunc
-	now     func() time.Time
 
-	mu      sync.Mutex // held during a call
+	mu      sync.Mutex
+	call    *backgroundCall // the latest call, or nil
 	entries []*inspectCacheEntry
 }
 
@@ -46,37 +46,54 @@ type inspectCacheEntry struct {
 }
 
 func newInspectCache(inspect inspectFunc) *inspectCache {
-	return &inspectCache{inspect: inspect, now: time.Now}
+	return &inspectCache{inspect: inspect}
 }
 
-// fetch returns a response that is at most pollInterval old. The caller must not change it.
+// fetch returns a response that is at most pollInterval old. The caller must not change it. If a call takes longer than
+// pagePatience, fetch returns errNoAnswer.
 func (c *inspectCache) fetch(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
+	entry := c.ensureEntry(request)
+	oldestUsable := time.Now().Add(-pollInterval)
+
+	// A call that is already running may not include the request, so the loop can take several calls.
+	for ctx.Err() == nil {
+		c.mu.Lock()
+		if entry.fetchedAt.After(oldestUsable) {
+			defer c.mu.Unlock()
+			return entry.response, entry.err
+		}
+		if !c.call.isRunning() {
+			c.call = c.startRefresh(entry)
+		}
+		call := c.call
+		c.mu.Unlock()
+
+		if !call.await(ctx, pagePatience) {
+			return nil, errNoAnswer
+		}
+	}
+	return nil, ctx.Err()
+}
+
+// ensureEntry returns a request's entry, and marks it as used. If the cache is full, a new entry is not kept.
+func (c *inspectCache) ensureEntry(request *pb.InspectRequest) *inspectCacheEntry {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// Drop a request that the browser has abandoned. Otherwise such requests pile up while the coordinator hangs.
-	if err := ctx.Err(); err != nil {
-		return nil, err
-	}
 
-	now := c.now()
+	now := time.Now()
 	c.entries = slices.DeleteFunc(c.entries, func(entry *inspectCacheEntry) bool { return now.Sub(entry.lastUsedAt) > cacheIdleTimeout })
 	for _, entry := range c.entries {
 		if proto.Equal(entry.request, request) {
 			entry.lastUsedAt = now
-			if now.Sub(entry.fetchedAt) >= pollInterval {
-				c.refreshEntries(entry, c.entries)
-			}
-			return entry.response, entry.err
+			return entry
 		}
 	}
 
-	// Send a new request in a call of its own, so that an invalid request can't fail the other tabs.
 	entry := &inspectCacheEntry{request: request, lastUsedAt: now}
-	c.refreshEntries(entry, nil)
-	if entry.err == nil && len(c.entries) < maxCachedRequests {
+	if len(c.entries) < maxCachedRequests {
 		c.entries = append(c.entries, entry)
 	}
-	return entry.response, entry.err
+	return entry
 }
 
 // invalidate discards all responses, so that the next page shows the effect of an action.
@@ -86,26 +103,34 @@ func (c *inspectCache) invalidate() {
 	c.entries = nil
 }
 
-// refreshEntries fetches a new response for the entry first. It merges as many of the other entries' requests as fit
-// into the same call, beginning with those whose responses are oldest.
-func (c *inspectCache) refreshEntries(first *inspectCacheEntry, others []*inspectCacheEntry) {
+// startRefresh starts a call for the entry first. It merges as many of the other entries' requests as fit into the same
+// call, beginning with those whose responses are oldest. The caller holds c.mu.
+func (c *inspectCache) startRefresh(first *inspectCacheEntry) *backgroundCall {
 	all := proto.CloneOf(first.request)
 	merged := []*inspectCacheEntry{first}
-	for _, entry := range slices.SortedFunc(slices.Values(others), compareFetchedAt) {
-		if entry != first && fitInOneRequest(all, entry.request) {
+	for _, entry := range slices.SortedFunc(slices.Values(c.entries), compareFetchedAt) {
+		// Merge only requests that have succeeded, so that an invalid request can't fail the other tabs.
+		haveSucceeded := first.response != nil && entry.response != nil
+		if entry != first && haveSucceeded && fitInOneRequest(all, entry.request) {
 			proto.Merge(all, entry.request)
 			merged = append(merged, entry)
 		}
 	}
 
-	// Don't use a request's context, because closing one browser tab must not fail the call for the other tabs.
-	ctx, cancel := context.WithTimeout(context.Background(), coordinatorTimeout)
-	defer cancel()
-	rest, err := inspectAndValidate(ctx, c.inspect, all)
+	return startCall(func(ctx context.Context) {
+		response, err := inspectAndValidate(ctx, c.inspect, all)
+		c.storeOutcome(merged, response, err)
+	})
+}
+
+// storeOutcome distributes the outcome of a call among the entries whose requests it contained.
+func (c *inspectCache) storeOutcome(merged []*inspectCacheEntry, rest *pb.InspectResponse, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 
 	// The response's lists are in the order of the merged requests, so each entry takes its share from the front.
 	for _, entry := range merged {
-		entry.fetchedAt = c.now()
+		entry.fetchedAt = time.Now()
 		entry.response = nil
 		entry.err = err
 		if err == nil {

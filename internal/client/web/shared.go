@@ -87,7 +87,7 @@ func (s *SharedSite) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *SharedSite) jobView(r *http.Request) (page.View, *pb.Overview, error) {
-	detail, overview, err := s.fetchJobDetail(r.Context(), r.PathValue("id"))
+	detail, overview, err := fetchJobDetail(r.Context(), s.cache.fetch, r.PathValue("id"))
 	return page.Job{Detail: detail}, overview, err
 }
 

@@ -202,6 +202,7 @@ func TestSharedSite_LogsOutageOnceAndHidesError(t *testing.T) {
 			}
 		}
 		source.err = nil
+		s.cache.invalidate()
 		got := s.request(http.MethodGet, "/SECRET/")
 		if got.Code != http.StatusOK || strings.Count(log.String(), "private reason") != outage || strings.Contains(log.String(), teamSecret) {
 			t.Errorf("after outage %d: status %d, and the log is:\n%s", outage, got.Code, log)

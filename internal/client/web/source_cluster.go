@@ -32,6 +32,8 @@ const (
 
 // ClusterSource is a DataSource that gets its data from a coordinator. It has the same permissions as its API client.
 type ClusterSource struct {
+	// Address is the coordinator's address, or a list of addresses, for messages. It may be empty.
+	Address string
 	// InitialJobID is the ID of the job whose page opens first. If it is empty, the list of jobs opens first.
 	InitialJobID string
 	// IsLocalRun means that the coordinator serves a run on this machine.
@@ -86,8 +88,14 @@ type cachedJobContent struct {
 	job       *pb.Job
 	createdAt time.Time
 
-	mu                           sync.Mutex // held during a read
-	lastReadAt                   time.Time
+	mu      sync.Mutex
+	read    *backgroundCall // the latest read, or nil
+	content jobContent
+}
+
+// jobContent is the outcome of a read from the store.
+type jobContent struct {
+	readAt                       time.Time
 	result                       *page.Result
 	programOutput                []*pb.LogEntry
 	deadLetters                  deadLetterPreview
@@ -109,28 +117,42 @@ func (c *ClusterSource) ensureCacheEntry(job *pb.Job) *cachedJobContent {
 	return entry
 }
 
-func (c *ClusterSource) loadJobPage(ctx context.Context, detail *pb.JobDetail) page.Job {
-	job := detail.GetJob()
-	cached := c.ensureCacheEntry(job)
+func (c *ClusterSource) loadJobPage(ctx context.Context, detail *pb.JobDetail, patience time.Duration) page.Job {
+	cached := c.ensureCacheEntry(detail.GetJob())
+	c.ensureRecentRead(cached, detail).await(ctx, patience)
+
 	cached.mu.Lock()
 	defer cached.mu.Unlock()
+	content := cached.content
+	return page.Job{Detail: detail, Result: content.result, Output: content.programOutput, DeadLetters: content.deadLetters.records}
+}
 
-	if time.Since(cached.lastReadAt) >= storeRereadInterval {
-		// Finish the read even if this request is cancelled, because other browser tabs use its result.
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), coordinatorTimeout)
-		defer cancel()
-		if !cached.isResultFinal {
-			cached.result, cached.isResultFinal = c.readResultPreview(ctx, detail)
-		}
-		if !cached.isOutputFinal {
-			isLogComplete := job.GetEnded() != nil && time.Since(cached.createdAt) > lateLogsGracePeriod
-			cached.programOutput, cached.isOutputFinal = c.readProgramOutput(ctx, job.GetId(), isLogComplete)
-		}
-		cached.deadLetters.refresh(ctx, c.client, job)
-		cached.lastReadAt = time.Now()
+// ensureRecentRead starts to read a job's content again if it is too old, and returns the latest read.
+func (c *ClusterSource) ensureRecentRead(cached *cachedJobContent, detail *pb.JobDetail) *backgroundCall {
+	cached.mu.Lock()
+	defer cached.mu.Unlock()
+	content := cached.content
+	if cached.read.isRunning() || time.Since(content.readAt) < storeRereadInterval {
+		return cached.read
 	}
 
-	return page.Job{Detail: detail, Result: cached.result, Output: cached.programOutput, DeadLetters: cached.deadLetters.records}
+	cached.read = startCall(func(ctx context.Context) {
+		job := detail.GetJob()
+		if !content.isResultFinal {
+			content.result, content.isResultFinal = c.readResultPreview(ctx, detail)
+		}
+		if !content.isOutputFinal {
+			isLogComplete := job.GetEnded() != nil && time.Since(cached.createdAt) > lateLogsGracePeriod
+			content.programOutput, content.isOutputFinal = c.readProgramOutput(ctx, job.GetId(), isLogComplete)
+		}
+		content.deadLetters.refresh(ctx, c.client, job)
+		content.readAt = time.Now()
+
+		cached.mu.Lock()
+		defer cached.mu.Unlock()
+		cached.content = content
+	})
+	return cached.read
 }
 
 // readResultPreview returns the start of a job's result. It also reports whether this response is final, so that it

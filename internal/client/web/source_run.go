@@ -5,6 +5,7 @@ import (
 	"io"
 	"slices"
 	"sync"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -141,7 +142,7 @@ func (r *RunSource) inspect(ctx context.Context, request *pb.InspectRequest) (*p
 	return got, nil
 }
 
-func (r *RunSource) loadJobPage(ctx context.Context, detail *pb.JobDetail) page.Job {
+func (r *RunSource) loadJobPage(ctx context.Context, detail *pb.JobDetail, _ time.Duration) page.Job {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	job := detail.GetJob()

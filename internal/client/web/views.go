@@ -3,6 +3,7 @@ package web
 import (
 	"context"
 	"fmt"
+	"math"
 	"mime"
 	"net/http"
 	"strconv"
@@ -61,14 +62,41 @@ func (v viewLoader) parseFilter(r *http.Request) page.Filter {
 func (v viewLoader) homeView(r *http.Request) (page.View, *pb.Overview, error) {
 	f := v.parseFilter(r)
 	state, _ := jobspec.ParseEnum(pb.JobState(0).Descriptor(), f.State)
-	got, err := v.cache.fetch(r.Context(), &pb.InspectRequest{JobLists: []*pb.ListJobsRequest{
-		{PageSize: page.JobsPerPage, Search: f.Search, Live: true},
-		{PageSize: page.JobsPerPage, Search: f.Search, Ended: true, State: pb.JobState(state), Skip: uint32(f.Skip)},
-	}})
+	request := &pb.InspectRequest{
+		JobLists: []*pb.ListJobsRequest{
+			{PageSize: page.JobsPerPage, Search: f.Search, Live: true},
+			{PageSize: page.JobsPerPage, Search: f.Search, Ended: true, State: pb.JobState(state), Skip: uint32(f.Skip)},
+		},
+		WorkerLists: []*pb.WorkerFilter{{Skip: math.MaxUint32}}, // only the counts
+	}
+	if partial := partialJobsRequest(f); partial != nil {
+		request.JobLists = append(request.JobLists, partial)
+	}
+	got, err := v.cache.fetch(r.Context(), request)
 	if err != nil {
 		return nil, nil, err
 	}
-	return page.Home{Filter: f, Active: got.JobLists[0], Ended: got.JobLists[1]}, got.Overview, nil
+
+	home := page.Home{Filter: f, Active: got.JobLists[0], Ended: got.JobLists[1], WorkerCounts: got.WorkerLists[0].GetStateCounts()}
+	if len(got.JobLists) > 2 {
+		home.Partial = got.JobLists[2]
+	}
+	return home, got.Overview, nil
+}
+
+// partialJobsRequest returns the request for the jobs with failed items, if a filter selects failed jobs by their state or
+// by searching for that word. Otherwise it returns nil.
+func partialJobsRequest(f page.Filter) *pb.ListJobsRequest {
+	const failed, maxJobs = "failed", 5
+	request := &pb.ListJobsRequest{PageSize: maxJobs, State: pb.JobState_JOB_STATE_PARTIAL}
+	switch {
+	case strings.EqualFold(f.Search, failed) && (f.State == "" || f.State == failed):
+	case f.State == failed:
+		request.Search = f.Search
+	default:
+		return nil
+	}
+	return request
 }
 
 func (v viewLoader) clusterView(r *http.Request) (page.View, *pb.Overview, error) {
@@ -117,25 +145,22 @@ func (s *Site) badRecordsView(r *http.Request) (page.View, *pb.Overview, error) 
 }
 
 func (s *Site) jobView(r *http.Request) (page.View, *pb.Overview, error) {
-	return s.jobViewByID(r.Context(), r.PathValue("id"))
-}
-
-func (s *Site) jobViewByID(ctx context.Context, id string) (page.View, *pb.Overview, error) {
-	detail, overview, err := s.fetchJobDetail(ctx, id)
+	detail, overview, err := fetchJobDetail(r.Context(), s.cache.fetch, r.PathValue("id"))
 	if err != nil {
 		return nil, nil, err
 	}
-	return s.source.loadJobPage(ctx, detail), overview, nil
+	return s.source.loadJobPage(r.Context(), detail, pagePatience), overview, nil
 }
 
-func (v viewLoader) fetchJobDetail(ctx context.Context, id string) (*pb.JobDetail, *pb.Overview, error) {
+func fetchJobDetail(ctx context.Context, inspect inspectFunc, id string) (*pb.JobDetail, *pb.Overview, error) {
 	id = sanitizeParameter(id)
-	got, err := v.cache.fetch(ctx, &pb.InspectRequest{Jobs: []string{id}})
+	got, err := inspectAndValidate(ctx, inspect, &pb.InspectRequest{Jobs: []string{id}})
 	if err != nil {
 		return nil, nil, err
 	}
 	if got.Jobs[0].GetJob() == nil {
-		return nil, nil, rpc.Errorf(api.NotFound, "there is no job %s; millrace list shows the jobs that are kept", id)
+		return nil, nil, rpc.Errorf(api.NotFound,
+			"there is no job %s, or it belongs to another user; millrace list shows the jobs that are kept", id)
 	}
 	return got.Jobs[0], got.Overview, nil
 }
@@ -143,8 +168,16 @@ func (v viewLoader) fetchJobDetail(ctx context.Context, id string) (*pb.JobDetai
 // RenderReport returns a job's page as one HTML file that works offline. The file contains none of the site's access
 // keys.
 func RenderReport(ctx context.Context, source DataSource, id string) ([]byte, error) {
-	v, overview, err := New(source).jobViewByID(ctx, id)
+	inspectCtx, cancel := context.WithTimeout(ctx, coordinatorTimeout)
+	defer cancel()
+	detail, overview, err := fetchJobDetail(inspectCtx, source.inspect, id)
 	if err != nil {
+		return nil, err
+	}
+
+	const unlimitedPatience = math.MaxInt64 // the read has a timeout of its own
+	v := source.loadJobPage(ctx, detail, unlimitedPatience)
+	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
 	return page.Render(page.Frame{IsSavedReport: true, Overview: overview, Zone: time.Local}, v)

@@ -24,8 +24,9 @@ import (
 // DataSource provides a site's data: a ClusterSource or a RunSource.
 type DataSource interface {
 	inspect(context.Context, *pb.InspectRequest) (*pb.InspectResponse, error)
-	// loadJobPage adds the result, the program output and the bad records to a job's detail.
-	loadJobPage(context.Context, *pb.JobDetail) page.Job
+	// loadJobPage adds the result, the program output and the bad records to a job's detail. If reading them takes
+	// longer than patience, it adds those of the previous read.
+	loadJobPage(ctx context.Context, detail *pb.JobDetail, patience time.Duration) page.Job
 	writeLogs(ctx context.Context, to io.Writer, id string) error
 	// performAction applies an action to the job or worker with this name.
 	performAction(ctx context.Context, a buttonAction, name string) error
@@ -86,7 +87,7 @@ func (s *Site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case constantTimeEqual(first, s.viewKey):
 		http.Redirect(w, r, s.RootPath(), http.StatusSeeOther)
 	case constantTimeEqual(first, s.actionKey) || s.hasActionKey(r):
-		s.serveLoginPage(w)
+		s.serveLoginPage(w, s.firstPagePath())
 	default:
 		writePage(w, r, http.StatusUnauthorized, page.Frame{Root: "/"}, page.Problem{
 			Title: "This page needs its link", Text: "Millrace prints a new link each time that it starts.", AskForKey: true,
@@ -128,11 +129,20 @@ func (s *Site) writeErrorPage(w http.ResponseWriter, r *http.Request, title stri
 		status = http.StatusForbidden
 	}
 
-	writePage(w, r, status, s.pageFrame(nil), page.Problem{
-		Title:     title,
-		Text:      err.Error(),
-		Temporary: r.Method == http.MethodGet && status >= http.StatusInternalServerError,
-	})
+	problem := page.Problem{Title: title, Text: err.Error()}
+	if r.Method == http.MethodGet && status == http.StatusBadGateway {
+		problem.Title = "The " + s.coordinatorName() + " doesn't answer"
+		problem.Temporary = true
+	}
+	writePage(w, r, status, s.pageFrame(nil), problem)
+}
+
+// coordinatorName returns a text such as "coordinator at head1:7400".
+func (s *Site) coordinatorName() string {
+	if cluster, ok := s.source.(*ClusterSource); ok && cluster.Address != "" && !cluster.IsLocalRun {
+		return "coordinator at " + cluster.Address
+	}
+	return "coordinator"
 }
 
 const htmlContentType = "text/html; charset=utf-8"
@@ -145,7 +155,8 @@ func writePage(w http.ResponseWriter, r *http.Request, status int, frame page.Fr
 		return
 	}
 
-	tag := fmt.Sprintf(`"%.16x"`, sha256.Sum256(html))
+	// The tag is weak, because a proxy that compresses the page would otherwise change it.
+	tag := fmt.Sprintf(`W/"%.16x"`, sha256.Sum256(html))
 	w.Header().Set("ETag", tag)
 	if status == http.StatusOK && r.Header.Get("If-None-Match") == tag {
 		w.WriteHeader(http.StatusNotModified)

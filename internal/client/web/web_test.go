@@ -8,6 +8,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/millrace/millrace/api"
@@ -38,7 +39,7 @@ func (e *echoSource) inspect(_ context.Context, r *pb.InspectRequest) (*pb.Inspe
 	return got, nil
 }
 
-func (*echoSource) loadJobPage(_ context.Context, detail *pb.JobDetail) page.Job {
+func (*echoSource) loadJobPage(_ context.Context, detail *pb.JobDetail, _ time.Duration) page.Job {
 	return page.Job{Detail: detail}
 }
 func (*echoSource) writeLogs(context.Context, io.Writer, string) error { return nil }
@@ -120,12 +121,13 @@ func TestSite_UnchangedPageReturnsNotModified(t *testing.T) {
 	}
 }
 
-func TestInspectCache_TabsShareOneCallPerSecond(t *testing.T) {
+func TestInspectCache_TabsShareOneCallPerSecond(t *testing.T) { synctest.Test(t, testTabsShareCalls) }
+
+func testTabsShareCalls(t *testing.T) {
 	const tabs, seconds = 40, 10
 	for jobs, perSecond := range map[int]int{1: 1, 16: 1, 40: 3} {
-		source, now := &echoSource{}, time.Now()
+		source := &echoSource{}
 		p := newInspectCache(source.inspect)
-		p.now = func() time.Time { return now }
 		for i := range tabs * (1 + seconds) {
 			if i == tabs { // all tabs have opened
 				source.calls = 0
@@ -134,7 +136,7 @@ func TestInspectCache_TabsShareOneCallPerSecond(t *testing.T) {
 			if got, err := p.fetch(t.Context(), &pb.InspectRequest{Jobs: []string{id}}); err != nil || got.Jobs[0].Job.Id != id {
 				t.Fatalf("job %s: %v, %v", id, got, err)
 			}
-			now = now.Add(time.Second / tabs)
+			time.Sleep(time.Second / tabs)
 		}
 		if source.calls < seconds || source.calls > seconds*perSecond {
 			t.Errorf("%d jobs: %d calls in %d seconds", jobs, source.calls, seconds)

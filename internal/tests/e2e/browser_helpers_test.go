@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"testing"
 	"time"
 
 	"github.com/chromedp/cdproto/emulation"
@@ -62,7 +63,18 @@ func (w *testEnv) newBrowser() *browserTab {
 	return b
 }
 
-var desktop, phone = chromedp.EmulateViewport(1280, 852), chromedp.EmulateViewport(390, 800)
+var desktop, phone = chromedp.EmulateViewport(1280, 852), chromedp.EmulateViewport(360, 800)
+
+// step runs a part of a test as a subtest, so that the later parts still run if it fails. Processes that it starts end
+// with it.
+func (b *browserTab) step(name string, run func()) {
+	parent := b.T
+	defer func() { b.T = parent }()
+	parent.Run(name, func(t *testing.T) {
+		b.T = t
+		run()
+	})
+}
 
 func (b *browserTab) must(_ any, err error) {
 	b.Helper()
@@ -191,6 +203,7 @@ func (b *browserTab) auditPage(name string) {
 	if b.eval("document.documentElement.scrollWidth > innerWidth") == "true" {
 		b.Errorf("%s is too wide for a phone", name)
 	}
+	b.savePicture(name + "-phone")
 	b.do(desktop)
 	if found := b.consoleErrors(); len(found) > 0 {
 		b.Errorf("%s: the console has %q", name, found)

@@ -186,7 +186,7 @@ func (s *clusterTab) testListPages() {
 	s.auditPage("cluster")
 	s.open(s.root)
 	s.awaitText("main", "Clicks per minute", "Revenue by country")
-	s.navigateByScript("const q = document.querySelector('input[name=q]'); q.value = 'clicks'; q.form.requestSubmit()")
+	s.search("clicks")
 	s.awaitText("main", "Clicks per minute")
 	s.awaitCondition("location.search.includes('q=clicks') && !document.body.innerText.includes('Revenue')")
 }

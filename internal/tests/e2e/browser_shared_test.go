@@ -4,31 +4,54 @@ package e2e
 
 import (
 	"fmt"
+	"net"
 	"net/http"
-	"net/http/httptest"
-	"net/http/httputil"
 	"net/url"
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/harness"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // canaryPattern matches the texts in the jobs' input, commands and errors.
 var canaryPattern = regexp.MustCompile(`(?i).{0,80}(SECRET|v::INT).{0,80}`)
 
-// startTLSProxy starts a reverse proxy with TLS, which passes its host name on and serves a page below a path. It returns the
-// address of that path.
-func (w *testEnv) startTLSProxy(page *url.URL) string {
-	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: page.Host})
-	forward.ErrorHandler = func(answer http.ResponseWriter, _ *http.Request, _ error) { answer.WriteHeader(http.StatusBadGateway) }
-	server := httptest.NewTLSServer(http.StripPrefix("/millrace", http.HandlerFunc(func(answer http.ResponseWriter, r *http.Request) {
-		if strings.Contains(r.Referer(), page.Path) {
-			w.Errorf("the request for %s has the secret in its Referer", r.URL)
+// nginxProxyConfig has the location that the guide recommends, in a server that compresses pages as Debian's does. It
+// refuses a request with a Referer, which would reveal the secret to other applications on the same host.
+const nginxProxyConfig = `daemon off; master_process off; pid nginx.pid; events {}
+http {
+	client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+	access_log off;
+	gzip on;
+	server {
+		listen 127.0.0.1:%s ssl;
+		ssl_certificate front/coordinator.crt;
+		ssl_certificate_key front/coordinator.key;
+		if ($http_referer) { return 400; }
+		location /millrace/ {
+			proxy_pass http://%s/;
+			access_log off;
+			error_log /dev/null;
 		}
-		forward.ServeHTTP(answer, r)
-	})))
-	w.Cleanup(server.Close)
-	return strings.Replace(server.URL, "127.0.0.1", "team.example", 1) + "/millrace"
+	}
+}`
+
+// startNginx starts nginx as a reverse proxy with TLS, which serves a page below a path. It returns the address of that
+// path.
+func (c *cluster) startNginx(page *url.URL) string {
+	if got := c.run("admin", "certs", "front"); got.status != 0 {
+		c.Fatalf("certs: %+v", got)
+	}
+	port := must.Get(harness.FreePorts(1))[0]
+	c.write("nginx.conf", fmt.Sprintf(nginxProxyConfig, port, page.Host))
+	c.members["nginx"] = c.spawn("nginx", "-p", c.dir, "-c", "nginx.conf", "-e", "stderr")
+	c.eventually("nginx listens", func() bool {
+		conn, err := net.Dial("tcp", loopbackAddresses(port))
+		return err == nil && conn.Close() == nil
+	})
+	return "https://team.example:" + port + "/millrace"
 }
 
 // wantNoCanaries checks the whole document, including its title and its attributes.
@@ -49,6 +72,7 @@ func (b *browserTab) wantFetchStatus(method, address string, status int) {
 
 func TestBrowser_SharedPageIsReadOnlyAndRedacted(t *testing.T) {
 	w := newParallelEnv(t, map[string]string{"SECRET4.csv": "v\nSECRET1\n"})
+	needTool(t, "nginx", "nginx")
 	b, c := w.newBrowser(), w.newCluster(0)
 	c.startWorker("w1", "--slots", "2", "--label", "rack=SECRET5")
 	query := c.submitAsync("SELECT v::INT FROM input", "SECRET4.csv")
@@ -66,7 +90,7 @@ func TestBrowser_SharedPageIsReadOnlyAndRedacted(t *testing.T) {
 	web, link := c.startWeb("--page", "127.0.0.1:0", "--share", "team.key")
 	page, err := url.Parse(link)
 	b.must(nil, err)
-	proxy := w.startTLSProxy(page)
+	proxy := c.startNginx(page)
 	root := proxy + page.Path
 
 	for _, path := range []string{"/", "/cluster", "/jobs/" + running, "/ABCDEFGHIJKLMNOPQRSTUVWXYZ/"} {
@@ -118,17 +142,20 @@ func TestBrowser_SharedPageIsReadOnlyAndRedacted(t *testing.T) {
 		t.Errorf("the worker is %s, and the job is %v", c.workerState("w1"), job)
 	}
 
+	// nginx changes a strong ETag when it compresses a page, which must not defeat the check for changes.
+	b.awaitCondition(`(fetch(%[1]q).then(r => fetch(%[1]q, {headers: {'If-None-Match': r.headers.get('ETag')}}))
+		.then(r => window.unchanged ||= r.status == 304), window.unchanged)`, root+"jobs/"+query)
+
 	// The open tab outlives a restart of the page, and one of the coordinator.
-	const offline = "document.getElementById('offline').hidden == %v"
 	web.kill()
-	b.awaitCondition(offline, false)
+	b.awaitText("#offline:not([hidden])", "Millrace doesn't answer", "s old")
 	web, again := c.startWeb("--page", page.Host, "--share", "team.key")
 	if again != link {
 		t.Errorf("the link was %s, and is now %s", link, again)
 	}
-	b.awaitCondition(offline, true)
+	b.awaitText("#offline[hidden]")
 	c.coordinator.kill()
-	b.awaitCondition(offline, false)
+	b.awaitText("#offline:not([hidden])", "The coordinator doesn't answer", "s old")
 	c.coordinator = c.startCoordinator(c.serverAddress(), c.gossipAddress())
 	c.startWorker("w2")
 	b.awaitText("#workers", "w2")

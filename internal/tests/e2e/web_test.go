@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 )
 
 const (
@@ -67,16 +68,22 @@ func (w *testEnv) fetchPage(status int, address string, key ...string) string {
 	if key != nil {
 		send = func(address string) (*http.Response, error) { return http.PostForm(address, url.Values{"key": key}) }
 	}
-	got, err := send(address)
-	if err != nil {
-		w.Fatal(err)
+	for deadline := time.Now().Add(w.waitTimeout); ; {
+		got, err := send(address)
+		if err != nil {
+			w.Fatal(err)
+		}
+		body, err := io.ReadAll(got.Body)
+		got.Body.Close()
+		if err == nil && got.StatusCode == status {
+			return string(body)
+		}
+
+		// On a busy machine, the page may not wait for the coordinator's answer. Ask again, as its script does.
+		if isTemporary := strings.Contains(string(body), " data-temporary>"); !isTemporary || time.Now().After(deadline) {
+			w.Fatalf("%s: status %d, want %d: %v\n%s", address, got.StatusCode, status, err, body)
+		}
 	}
-	defer got.Body.Close()
-	body, err := io.ReadAll(got.Body)
-	if err != nil || got.StatusCode != status {
-		w.Fatalf("%s: status %d, want %d: %v\n%s", address, got.StatusCode, status, err, body)
-	}
-	return string(body)
 }
 
 // followLink follows a link that Millrace has printed, and returns the address to which it redirects.

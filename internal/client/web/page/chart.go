@@ -36,8 +36,15 @@ func (c lineChart) withLines(values, limits []float64, format func(float64) stri
 	return c
 }
 
+// LineStartX returns the X coordinate at which the line begins.
+func (c lineChart) LineStartX() string {
+	x, _, _ := strings.Cut(c.Line, ",")
+	return x
+}
+
 // svgLinePoints returns the SVG points of a line, or "" if all values are missing. Each value is plotted in the middle
-// of its interval, and the line is extended horizontally to both edges of the chart.
+// of its interval. The line is extended horizontally to the start of the first value's interval, and to the right edge
+// of the chart.
 func svgLinePoints(values []float64, top float64) string {
 	var b strings.Builder
 	y := 0
@@ -47,7 +54,7 @@ func svgLinePoints(values []float64, top float64) string {
 		}
 		y = chartHeight - scaleToLength(v, top, chartHeight)
 		if b.Len() == 0 {
-			fmt.Fprintf(&b, "0,%d", y)
+			fmt.Fprintf(&b, "%d,%d", scaleToLength(float64(i), float64(len(values)), chartWidth), y)
 		}
 		fmt.Fprintf(&b, " %d,%d", scaleToLength(float64(i)+0.5, float64(len(values)), chartWidth), y)
 	}

@@ -1,6 +1,9 @@
 package page
 
 import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
@@ -27,3 +30,9 @@ func (c Cluster) Totals() string {
 
 // IsCompact reports whether so many workers match that each gets a small tile instead of a card.
 func (c Cluster) IsCompact() bool { return c.Workers.GetMatching() > view.MaxSmallFleet }
+
+// TroubledWorkerCounts returns the number of workers in each state other than ready.
+func (h Home) TroubledWorkerCounts() []*pb.WorkerStateCount {
+	isReady := func(c *pb.WorkerStateCount) bool { return c.GetState() == pb.WorkerState_WORKER_STATE_READY }
+	return slices.DeleteFunc(slices.Clone(h.WorkerCounts), isReady)
+}

@@ -45,6 +45,9 @@ type Home struct {
 	Filter Filter
 	Active *pb.ListJobsResponse // the jobs that have not ended and match Filter.Search
 	Ended  *pb.ListJobsResponse // at most JobsPerPage ended jobs that match Filter
+	// Partial has the newest jobs with failed items, for a user who looks for failed jobs. Otherwise it is nil.
+	Partial      *pb.ListJobsResponse
+	WorkerCounts []*pb.WorkerStateCount
 }
 
 // Job shows one job or stream.
@@ -85,7 +88,7 @@ const BadRecordJobsPerPage = 10
 // Problem replaces a view that can't be shown.
 type Problem struct {
 	Title, Text string
-	AskForKey   bool // show a form that posts the field "key" to the same address
+	AskForKey   bool // show a form that posts the fields "key" and "entered" to the same address
 	Temporary   bool // the problem may pass, so the page keeps trying to load the view
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 )
@@ -109,7 +110,7 @@ func (ls limitScale) templateFuncs() template.FuncMap {
 		"warnings": warningTexts, "clusterSentence": clusterStatusSentence, "eventTime": formatEventTime,
 		"badRecords": formatBadRecordCount, "items": buildItemTable, "failures": formatFailedItems,
 		"reason": view.TrimCommandPrefix, "failureClass": formatJobFailureClass, "className": formatOutcomeClass,
-		"orders": buildWorkerButtons,
+		"orders": buildWorkerButtons, "advice": failedItemHints,
 
 		// Pictures, listings and tables.
 		"strip": ls.buildProgressStrip, "timeline": buildTimeline, "plan": ls.buildPlanGraph, "slots": buildSlotGrid,
@@ -128,6 +129,18 @@ type templateData struct {
 
 // JobLink returns the address of a job's view.
 func (d templateData) JobLink(id string) string { return d.Root + "jobs/" + url.PathEscape(id) }
+
+// jobLink is a job's title in a list.
+type jobLink struct{ Path, Title string }
+
+// LinkTo returns the link for a job in a list. If the job belongs to another user, the coordinator has omitted its title
+// and statistics and would refuse its details, so the link has no path.
+func (d templateData) LinkTo(job *pb.Job) jobLink {
+	if job.GetTitle() == "" && job.GetStats() == nil {
+		return jobLink{Title: jobTitle(job)}
+	}
+	return jobLink{Path: d.JobLink(job.GetId()), Title: jobTitle(job)}
+}
 
 // workerButtons describes an operator's buttons for a worker.
 type workerButtons struct {
@@ -189,7 +202,7 @@ func (f Filter) Link(state string, skip int) string {
 // pager has the links to the neighbouring pages of a list.
 type pager struct {
 	First, Last, All int
-	Previous, Next   string
+	Previous, Next   string // these lead to the list itself, which may be far down the page
 }
 
 // Pager returns the pager of the view's list.
@@ -197,22 +210,22 @@ func (d templateData) Pager() pager {
 	const workersPerPage = 100 // see pb.WorkerList
 	switch v := d.View.(type) {
 	case Home:
-		return v.Filter.buildPager(len(v.Ended.GetJobs()), JobsPerPage, int(v.Ended.GetMatching()))
+		return v.Filter.buildPager("#ended", len(v.Ended.GetJobs()), JobsPerPage, int(v.Ended.GetMatching()))
 	case Cluster:
-		return v.Filter.buildPager(len(v.Workers.GetWorkers()), workersPerPage, int(v.Workers.GetMatching()))
+		return v.Filter.buildPager("#workers", len(v.Workers.GetWorkers()), workersPerPage, int(v.Workers.GetMatching()))
 	case BadRecords:
-		return v.Filter.buildPager(len(v.Jobs), BadRecordJobsPerPage, v.Matching)
+		return v.Filter.buildPager("", len(v.Jobs), BadRecordJobsPerPage, v.Matching)
 	}
 	return pager{}
 }
 
-func (f Filter) buildPager(shown, perPage, all int) pager {
+func (f Filter) buildPager(fragment string, shown, perPage, all int) pager {
 	p := pager{First: f.Skip + 1, Last: f.Skip + shown, All: all}
 	if f.Skip > 0 {
-		p.Previous = f.Link(f.State, min(f.Skip, all)-perPage)
+		p.Previous = f.Link(f.State, min(f.Skip, all)-perPage) + fragment
 	}
 	if p.Last < all {
-		p.Next = f.Link(f.State, p.Last)
+		p.Next = f.Link(f.State, p.Last) + fragment
 	}
 	return p
 }
@@ -220,6 +233,20 @@ func (f Filter) buildPager(shown, perPage, all int) pager {
 // failureHint returns the advice of a failure.
 func failureHint(f *pb.Failure) string {
 	return strings.Join(note.Texts(note.FilterBySeverity(f.GetNotes(), note.Hint)), "; ")
+}
+
+// failedItemHints returns the advice that `millrace get` gives for a job that has finished with failed items.
+func failedItemHints(d *pb.JobDetail) []string {
+	job := d.GetJob()
+	if job.GetState() != pb.JobState_JOB_STATE_PARTIAL || job.GetStats().GetCounters().GetRecordsSkipped() == 0 {
+		return nil
+	}
+
+	hints := []string{view.DeadLettersHint(job)}
+	if job.GetRetriable() && d.GetChangeable() {
+		hints = append(hints, note.Texts(advice.ForRetry(job, d.GetSpec(), ""))...)
+	}
+	return hints
 }
 
 // outcomeDescriptions describes the classes whose names don't speak for themselves.

@@ -32,34 +32,61 @@ function patchChildren(old, fresh) {
 }
 
 let etag;
+let answeredAt = Date.now();
+
+// Says that the page is out of date, because of a cause that comes with an optional explanation.
+function showOutage(cause = "Millrace doesn't answer", explanation = "") {
+  if (document.getElementById("problem")) return;
+  const seconds = Math.round((Date.now() - answeredAt) / 1000);
+  const age = seconds < 120 ? `${seconds} s` : `${Math.round(seconds / 60)} min`;
+  const banner = document.getElementById("offline");
+  banner.hidden = false;
+  [`${cause}.`, `The data on this page is ${age} old.`, explanation].forEach((text, i) => {
+    if (banner.children[i].textContent !== text) banner.children[i].textContent = text;
+  });
+}
 
 async function refresh() {
   const answer = await fetch(location.href, {
     cache: "no-store", headers: etag ? {"If-None-Match": etag} : {}, signal: AbortSignal.timeout(30000),
   });
-  if (answer.status === 304) return;
-  const fresh = new DOMParser().parseFromString(await answer.text(), "text/html");
-  if (answer.status >= 500 || !fresh.querySelector("main")) throw new Error(answer.statusText);
-  etag = answer.headers.get("ETag");
-  document.title = fresh.title;
-  patch(document.body, fresh.body);
+  if (answer.status !== 304) {
+    const fresh = new DOMParser().parseFromString(await answer.text(), "text/html");
+    if (answer.status >= 500 || !fresh.querySelector("main")) {
+      // A proxy's error page has neither of these elements.
+      showOutage(fresh.querySelector("#problem h1")?.textContent, fresh.querySelector("#problem p")?.textContent);
+      return;
+    }
+    etag = answer.headers.get("ETag");
+    document.title = fresh.title;
+    patch(document.body, fresh.body);
+  }
+  answeredAt = Date.now();
+  document.getElementById("offline").hidden = true;
 }
 
 async function poll() {
   if (document.querySelector("#problem:not([data-temporary])")) return;
   if (!document.hidden) {
-    const answered = await refresh().then(() => true, () => false);
-    document.getElementById("offline").hidden = answered || !!document.getElementById("problem");
+    // The server reports a silent coordinator sooner than this, so a later answer means that the server itself hangs.
+    const overdue = setInterval(() => showOutage(), 1900);
+    await refresh().catch(() => showOutage());
+    clearInterval(overdue);
   }
   setTimeout(poll, 1000);
 }
 
 setTimeout(poll, 1000);
 
+// After an action, the address names the element that contains the buttons.
+addEventListener("load", () => document.querySelector(":target > .actions > :is(button, a)")?.focus({preventScroll: true}));
+
 // Escape or a click elsewhere withdraws a question such as "Cancel the job".
 function closeQuestions(except) {
   for (const question of document.querySelectorAll(".actions details[open]")) {
-    question.open = question.contains(except);
+    if (question.contains(except)) continue;
+    if (question.contains(document.activeElement)) question.querySelector("summary").focus();
+    question.open = false;
   }
 }
 

@@ -13,6 +13,9 @@ import (
 
 // Instance confines one program and its descendants. A nil Instance confines nothing.
 //
+// Invocations never share an instance, although setting one up costs more than a short program. An invocation could
+// pass a descriptor of its /tmp to another job, which would then see the files of all later invocations.
+//
 // The caller creates it with NewInstance, and then calls SetSharedDirs, PrepareCommand and Start, in that order. Kill
 // ends the sandbox, and Close removes its files.
 type Instance struct {

@@ -316,7 +316,7 @@ func TestBannedCalls_LibrariesChangeNoProcessState(t *testing.T) {
 	intrusive := []string{"net/http/pprof", "expvar", "google.golang.org/grpc/encoding/gzip"}
 	forbidden := regexp.MustCompile(`^(os\.(Args|Exit|Chdir|Setenv|Unsetenv)|(signal|flag|grpclog)\.\w+|(debug|slog|log|otel|runtime)\.Set\w+|` +
 		`(syscall|unix)\.(Setrlimit|Umask|Prctl)|(compress|encoding|resolver|balancer|arrow)\.Register\w*|http\.(Handle|HandleFunc|DefaultServeMux)|` +
-		`duckdb\.(ConfigureMallocToFreePages|SetProcessMemoryLimit)|supervisor\.(Run|AttachChild))$`)
+		`duckdb\.SetProcessMemoryLimit|supervisor\.(Run|AttachChild))$`)
 	exempt := []string{
 		"internal/cluster/supervisor/",                                          // only supervisor.Run and supervisor.AttachChild lead here
 		"internal/client/pool/ssh/tunnel.go",                                    // only `millrace worker` opens a tunnel

@@ -60,12 +60,6 @@ const (
 	exitSignalBase = 128 // plus the signal's number
 )
 
-// The command line owns its process, so it may tune other libraries. A program that calls worker.Run keeps its own
-// settings.
-func init() {
-	duckdb.ConfigureMallocToFreePages()
-}
-
 // Main runs the process's command line, and exits. Jobs can call the given functions by name.
 func Main(functions ...worker.Function) { exitProcess(Run(os.Args[1:], functions...)) }
 

@@ -19,7 +19,6 @@ type Driver interface {
 	NewStream(context.Context, processor.Records) (Stream, error)
 	NewProjectedStream(context.Context, *arrow.Schema, func(context.Context, []int) processor.Records) Stream
 	NewTable(rows int64, first Stream, open func() (Stream, error)) Table
-	ConfigureMallocToFreePages()
 	SetProcessMemoryLimit(bytes int64)
 }
 
@@ -89,14 +88,6 @@ func NewProjectedStream(
 // given stream, which must have a schema. Each later scan calls the given function to get a new stream.
 func NewTable(rows int64, first Stream, open func() (Stream, error)) Table {
 	return driver.NewTable(rows, first, open) // the driver exists, because it has created the first stream
-}
-
-// ConfigureMallocToFreePages makes the C library return memory to the operating system as soon as DuckDB frees a
-// block. The setting applies to all C code in the process. It does nothing without the driver.
-func ConfigureMallocToFreePages() {
-	if driver != nil {
-		driver.ConfigureMallocToFreePages()
-	}
 }
 
 // SetProcessMemoryLimit limits the memory of all instances in this process together, in bytes. A query that exceeds it

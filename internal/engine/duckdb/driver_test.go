@@ -21,7 +21,6 @@ func TestDriver_AbsenceIsAnError(t *testing.T) {
 
 func TestDriver_SettingsAreIgnoredWhenAbsent(t *testing.T) {
 	OpenInBackground()
-	ConfigureMallocToFreePages()
 	SetProcessMemoryLimit(1)
 	if version := Version(); version != "" {
 		t.Errorf("got the version %q, want none", version)

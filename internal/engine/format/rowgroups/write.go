@@ -150,17 +150,34 @@ func (w *Writer) startParquetEncoding() (err error) {
 }
 
 func (w *Writer) sendArrowChunk(batches []arrow.RecordBatch) error {
-	var chunk bytes.Buffer
-	stream := ipc.NewWriter(&chunk, ipc.WithSchema(w.schema))
+	// Measure the stream first, which copies no values. A buffer that grows would copy them several times.
+	var size byteCounter
+	if err := w.writeArrowStream(&size, batches); err != nil {
+		return err
+	}
+	chunk := bytes.NewBuffer(make([]byte, 0, size))
+	if err := w.writeArrowStream(chunk, batches); err != nil {
+		return err
+	}
+	return w.sendChunk(arrowColumn, chunk.Bytes())
+}
+
+func (w *Writer) writeArrowStream(to io.Writer, batches []arrow.RecordBatch) error {
+	stream := ipc.NewWriter(to, ipc.WithSchema(w.schema))
 	for _, batch := range batches {
 		if err := stream.Write(batch); err != nil {
 			return err
 		}
 	}
-	if err := stream.Close(); err != nil {
-		return err
-	}
-	return w.sendChunk(arrowColumn, chunk.Bytes())
+	return stream.Close()
+}
+
+// byteCounter is a writer that only counts the bytes.
+type byteCounter int
+
+func (n *byteCounter) Write(p []byte) (int, error) {
+	*n += byteCounter(len(p))
+	return len(p), nil
 }
 
 // maxChunkBytes keeps a chunk within the limit of a frame, and of Arrow's binary values.

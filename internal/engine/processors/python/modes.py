@@ -2,7 +2,9 @@
 import _operator
 import itertools
 
-MAX_RUN_VALUES = 2048  # the most values in one list of results; see maxResultBatchRows in results.go
+# The most values in one list of results. It divides maxResultBatchRows in results.go. pickle writes a list of more than
+# 1,000 values in several steps, for each of which the decoder would copy the list.
+MAX_RUN_VALUES = 512
 
 
 def with_inputs(function, names):

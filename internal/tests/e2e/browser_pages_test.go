@@ -216,7 +216,9 @@ func (s *clusterTab) testCrossSiteAttacks(id string) {
 	s.awaitText("main", "only shows")
 	s.wantPaused(id, false)
 	s.navigateByScript("const key = document.querySelector('input[name=key]'); key.value = %q; key.form.requestSubmit()", s.link)
+	s.awaitText("main[data-state=paused]")
 	s.wantPaused(id, true)
+	s.eval("localStorage.clear()")
 
 	// The link with the key must not stay in the address bar, even if JavaScript is disabled.
 	s.must(chromedp.Call(s.ctx, emulation.SetScriptExecutionDisabled, emulation.SetScriptExecutionDisabledParams{Value: true}))

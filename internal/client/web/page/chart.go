@@ -42,6 +42,13 @@ func (c lineChart) LineStartX() string {
 	return x
 }
 
+// extendLineToStart continues the line horizontally to the left edge.
+func (c *lineChart) extendLineToStart() {
+	if c.Line != "" {
+		c.Line = "0" + strings.TrimPrefix(c.Line, c.LineStartX())
+	}
+}
+
 // svgLinePoints returns the SVG points of a line, or "" if all values are missing. Each value is plotted in the middle
 // of its interval. The line is extended horizontally to the start of the first value's interval, and to the right edge
 // of the chart.
@@ -168,6 +175,9 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 		c.LimitName = "target"
 		return slices.Insert(charts, 0, c)
 	}
+
+	// A job's batch is counted when it ends, but the first one has been running since the start.
+	charts[0].extendLineToStart()
 
 	wanted := weightedMeans(samples, maxPoints, (*pb.JobSample).GetWantedSlots, weightEqually)
 	note := "busy"

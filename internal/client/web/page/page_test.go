@@ -246,6 +246,16 @@ func TestJobPage_ChartsDelayOfStartedBatches(t *testing.T) {
 	}
 }
 
+func TestJobPage_ChartsSizeOfLongBatchFromStart(t *testing.T) {
+	charts := jobCharts(&pb.JobDetail{
+		Job:      &pb.Job{Stats: &pb.JobStats{BatchesDone: 1}},
+		Timeline: &pb.Timeline{Samples: []*pb.JobSample{{}, {}, {Batches: 1, BatchRecords: 5}}},
+	})
+	if got, want := charts[0].Line, "0,0 500,0 600,0"; got != want {
+		t.Errorf("got the line %s, want %s", got, want)
+	}
+}
+
 func TestTimeline_CompressesLongIdleGap(t *testing.T) {
 	for resumed, want := range map[uint32]barSegments{95: {{0, 49}, {70, 119}}, 20: {{0, 47}, {200, 997}}} {
 		line := buildTimeline(&pb.JobDetail{Timeline: &pb.Timeline{

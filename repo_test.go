@@ -508,7 +508,7 @@ func TestBannedCalls_JobFilesOpenOnlyViaDataRoots(t *testing.T) {
 		"processors/command/sandbox/cgroup.go", "processors/command/process_linux.go", "source/table_copy.go", "agent/side_tables.go", "agent/usage.go",
 		"processors/command/per_item.go", "processors/command/per_item_input.go", "processors/command/process_terminate_linux.go", "processors/command/warm_pool.go",
 		"processors/command/process_orphan_killer_linux.go", "processors/command/sandbox/etc_copy.go",
-		"processors/command/sandbox/landlock/ruleset_linux.go",
+		"processors/command/sandbox/landlock/ruleset_linux.go", "processors/command/gpu/driver.go",
 		"planner/stream_format.go", "processors/sql/planner.go", "processors/python/environment_files.go", "access/netpolicy/access.go",
 	}
 	// Only the command line follows imports, or a worker that runs only its own user's jobs.

@@ -50,7 +50,7 @@ func Run(t *testing.T, prefix string, newHandler func(*testing.T) LineHandler) {
 				fmt.Fprintln(got, line)
 				if line != "" && line[0] != '#' {
 					for _, response := range handle(line) {
-						fmt.Fprintln(got, prefix+response)
+						fmt.Fprintln(got, prefix+strings.ReplaceAll(response, "\n", "\n"+prefix))
 					}
 				}
 			}

@@ -73,5 +73,5 @@ func azureAccountInPath(path string) string {
 	}
 	_, host, _ := strings.Cut(location.Parse(path).Bucket, "@")
 	account, _, _ := strings.Cut(host, ".")
-	return account
+	return strings.ToLower(account)
 }

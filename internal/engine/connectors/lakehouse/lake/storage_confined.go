@@ -243,7 +243,7 @@ func (s confinedStorage) CheckAccount(path string) error {
 		return nil // each access to the path fails with this error
 	}
 
-	if configured := b.AzureAccount(); !strings.EqualFold(configured, wanted) {
+	if configured := b.AzureAccount(); strings.ToLower(configured) != wanted {
 		return processor.Ineligible("the table at %s is in the storage account %q, but its container is configured with the account %q: "+
 			"set AZURE_STORAGE_ACCOUNT, or add ?account=%[2]s to the data root", CanonicalPath(path), wanted, configured)
 	}

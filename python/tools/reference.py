@@ -14,70 +14,100 @@ INTRODUCTION = """\
 # The Python package
 <!-- scripts/python reference writes this page from the docstrings. -->
 
-This page describes the functions and classes of the `millrace` package, which the examples import as \
+This page describes the functions and classes of the `millrace` package, which is usually imported as \
 `mill`. [The guide](../guides/python.md#use-the-python-package) shows how to use them, and \
-[the job file reference](job-file.md) explains the flags that the options correspond to."""
+Python's `help` adds the types and short examples.
 
-TABLES = {"Args": "parameter", "Attributes": "attribute", "Raises": "error"}
+Wherever a signature has `**options`, you can pass the job's [`Options`](#options), and a step that calls \
+your function also accepts [`StepOptions`](#stepoptions). A signature without a result type returns a \
+[`Dataset`](#dataset)."""
+
+LISTS = {"Args": "", "Attributes": "", "Raises": "Raises "}
 PUBLIC_PROTOCOLS = ("__iter__", "__arrow_c_stream__")
-
-
-def markdown_table(header, rows):
-    lines = [f"| {' | '.join(header)} |", "|---|---|"]
-    for name, text in rows:
-        cell = " ".join(text.split()).replace("|", r"\|")
-        lines.append(f"| `{name}` | {cell} |")
-    return "\n".join(lines)
+# The introduction explains these entries once, for all functions.
+COMMON_OPTIONS = (
+    "The job's options.",
+    "Options for this step (see `StepOptions`) and for the whole job (see `Options`).",
+)
 
 
 def markdown(docstring):
-    """Yields the paragraphs of a docstring in Google's style."""
+    """Yields the paragraphs of a docstring in Google's style, without its examples."""
     for part in re.split(r"\n\n(?=\S)", docstring):
         section = re.fullmatch(r"(\w+):\n(.*)", part, re.S)
         title, body = (section[1], textwrap.dedent(section[2])) if section else ("", part)
-        if title in TABLES:
-            rows = [entry.split(":", 1) for entry in re.split(r"\n(?=\S)", body)]
-            yield markdown_table([TABLES[title], "meaning"], rows)
-        elif body.startswith(">>>"):
-            yield f"```pycon\n{body}\n```"
-        else:
+        if title in LISTS:
+            entries = [" ".join(entry.split()).split(": ", 1) for entry in re.split(r"\n(?=\S)", body)]
+            lines = [
+                f"- {LISTS[title]}`{name}`: {text}" for name, text in entries if text not in COMMON_OPTIONS
+            ]
+            if lines:
+                yield "\n".join(lines)
+        elif not body.startswith(">>>"):
             yield " ".join(part.split())
 
 
-def signature(name, node):
-    """Returns a function's parameters with their defaults, and the type of its result."""
+def signature(node):
+    """Returns a function's parameters with their defaults, and its result type unless that is a Dataset."""
     if node.args.vararg and node.args.vararg.arg == "_":  # it exists only to be refused
         node.args.vararg = None
     for parameter in ast.walk(node.args):
         if isinstance(parameter, ast.arg):
             parameter.annotation = None
-    parameters = re.sub(r"^self\b(, )?", "", ast.unparse(node.args))
-    return f"```python\n{name}({parameters}) -> {ast.unparse(node.returns)}\n```"
+    parameters = re.sub(r"^self\b(, /)?(, )?", "", ast.unparse(node.args))
+    result = ast.unparse(node.returns)
+    return f"({parameters})" if result in ("Self", "Dataset") else f"({parameters}) -> {result}"
 
 
-def describe(name, value, owner=millrace):
+def describe_all(members, owner):
+    """Yields the paragraphs about a list of names and values, with one entry for those that work alike."""
+    families = {}
+    for name, value in members:
+        if not value.__doc__:
+            sys.exit(f"{name} has no docstring")
+        # For example, read_csv and read_json share their code, and differ only in the format's name.
+        variant = re.split(r"[._]", name)[-1]
+        key = (getattr(value, "__code__", name), re.sub(rf"\b{variant}\b", "", value.__doc__))
+        families.setdefault(key, []).append((name, value))
+
+    for first, *others in families.values():
+        yield from describe(*first, owner)
+        if others:
+            names = [alias for _, value in others for alias in names_of(value, owner)]
+            yield f"The following work analogously: {code_list(names)}."
+
+
+def describe(name, value, owner):
     """Yields the paragraphs about a function, a property or a class."""
-    if not value.__doc__:
-        sys.exit(f"{name} has no docstring")
-    yield f"{'###' if '.' in name else '##'} `{name}`"
-    if inspect.isroutine(value):
-        yield signature(value.__name__, parse(value))
+    parameters = signature(parse(value)) if inspect.isroutine(value) else ""
+    yield f"{'###' if '.' in name else '##'} `{name}{parameters}`"
     yield from markdown(inspect.cleandoc(value.__doc__))
-    if aliases := [n for n in dir(owner) if getattr(owner, n) is value and n != name.split(".")[-1]]:
-        yield f"Also available as {', '.join(f'`{alias}`' for alias in aliases)}."
+    if aliases := [alias for alias in names_of(value, owner) if alias != name.split(".")[-1]]:
+        yield f"Also available as {code_list(aliases)}."
     if value is millrace.Options:
-        fields = [field for field in parse(value).body if isinstance(field, ast.AnnAssign)]
-        yield markdown_table(
-            ["option", "type"], [(f.target.id, f"`{ast.unparse(f.annotation)}`") for f in fields]
-        )
+        fields = [field.target.id for field in parse(value).body if isinstance(field, ast.AnnAssign)]
+        yield f"The options are {code_list(fields)}."
     elif inspect.isclass(value):
-        owners = [base for base in reversed(value.__mro__) if base.__module__.startswith("millrace")]
-        for member, method in [item for base in owners for item in vars(base).items()]:
-            is_public = not member.startswith("_") or (member in PUBLIC_PROTOCOLS and method.__doc__)
-            is_listed = getattr(getattr(millrace, member, None), "__func__", None) is method
-            is_alias = getattr(method, "__name__", member) != member
-            if is_public and not is_listed and not is_alias:
-                yield from describe(f"{name}.{member}", method, value)
+        yield from describe_all(public_members(name, value), value)
+
+
+def public_members(name, cls):
+    """Yields the qualified name and the value of each method and property that needs an entry."""
+    owners = [base for base in reversed(cls.__mro__) if base.__module__.startswith("millrace")]
+    for member, method in [item for base in owners for item in vars(base).items()]:
+        is_public = not member.startswith("_") or (member in PUBLIC_PROTOCOLS and method.__doc__)
+        is_listed = getattr(getattr(millrace, member, None), "__func__", None) is method
+        is_alias = getattr(method, "__name__", member) != member
+        if is_public and not is_listed and not is_alias:
+            yield f"{name}.{member}", method
+
+
+def names_of(value, owner):
+    return [name for name in dir(owner) if getattr(owner, name) is value]
+
+
+def code_list(names):
+    return ", ".join(f"`{name}`" for name in names)
 
 
 def parse(value):
@@ -92,6 +122,5 @@ def sort_key(name):
 
 if __name__ == "__main__":
     names = sorted(millrace.__all__, key=sort_key)
-    contents = ", ".join(f"[`{name}`](#{name.lower()})" for name in names)
-    paragraphs = [text for name in names for text in describe(name, getattr(millrace, name))]
-    print(INTRODUCTION, contents, *paragraphs, sep="\n\n")
+    members = [(name, getattr(millrace, name)) for name in names]
+    print(INTRODUCTION, *describe_all(members, millrace), sep="\n\n")

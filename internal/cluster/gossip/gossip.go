@@ -105,6 +105,10 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 	return g, nil
 }
 
+// maxSentPacketBytes limits a gossip packet, so that it fits into IPv6's smallest MTU of 1,280 bytes together with
+// its headers. Some overlay networks have this MTU, and drop fragments.
+const maxSentPacketBytes = 1200
+
 // startMemberlist binds the sockets, unless they are already bound, and starts memberlist and its state reader.
 func (g *Gossip) startMemberlist(ctx context.Context) error {
 	bind, advertised, err := g.config.resolveAddresses(ctx)
@@ -135,6 +139,7 @@ func (g *Gossip) startMemberlist(ctx context.Context) error {
 	c.BindPort = int(port)
 	c.AdvertiseAddr = advertised.Addr().String()
 	c.AdvertisePort = int(advertised.Port())
+	c.UDPBufferSize = maxSentPacketBytes
 	c.EnableCompression = false // compression costs more than it saves on packets this small
 	c.Delegate = memberlistDelegate{g}
 	c.Events = memberlistDelegate{g}

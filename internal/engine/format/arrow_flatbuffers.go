@@ -17,7 +17,7 @@ import (
 const (
 	fbMessageType, fbMessageHeader, fbMessageMetadata     = 1, 2, 4
 	fbMessageBodyLength                                   = 3
-	fbSchemaFields, fbSchemaMetadata                      = 1, 2
+	fbSchemaEndianness, fbSchemaFields, fbSchemaMetadata  = 0, 1, 2
 	fbFieldName, fbFieldChildren, fbFieldMetadata         = 0, 5, 6
 	fbPairKey, fbPairValue                                = 0, 1
 	fbBatchLength, fbBatchNodes, fbBatchVariadicCounts    = 0, 1, 4
@@ -25,6 +25,9 @@ const (
 	fbDictionaryID, fbDictionaryData                      = 0, 1
 	fbFooterSchema, fbFooterDictionaries, fbFooterBatches = 1, 2, 3
 )
+
+// Members of the union Type in Schema.fbs.
+const fbRunEndEncoded, fbBinaryView, fbStringView, fbListView, fbLargeListView = 22, 23, 24, 25, 26
 
 // maxArrowDepth is the deepest nesting of types that the Arrow library reads.
 const maxArrowDepth = 64
@@ -94,6 +97,7 @@ func (t flatbufferTable) vectorPositions(field, width int) []flatbuffers.UOffset
 // arrowMetadataChecker checks the metadata of one stream or file. It counts how many of the schema's fields have a view
 // type, because the Arrow library reads a buffer count for each such field without a bounds check.
 type arrowMetadataChecker struct {
+	isBigEndian              bool
 	viewFieldCount           int
 	viewFieldsByDictionaryID map[int64]int // the number of view fields in each dictionary, by dictionary ID
 }
@@ -154,6 +158,7 @@ func (c *arrowMetadataChecker) checkFooter(data []byte, read func(offset int64) 
 
 func (c *arrowMetadataChecker) checkSchema(t flatbufferTable) {
 	t.checkKeyValuePairs(fbSchemaMetadata)
+	c.isBigEndian = t.GetInt16Slot(vtableSlot(fbSchemaEndianness), 0) != 0
 	c.viewFieldsByDictionaryID = map[int64]int{}
 	c.viewFieldCount = c.checkFields(t, fbSchemaFields, 0)
 }
@@ -161,7 +166,6 @@ func (c *arrowMetadataChecker) checkSchema(t flatbufferTable) {
 // checkFields checks a vector of fields, and returns how many have a view type, not counting those inside
 // dictionaries.
 func (c *arrowMetadataChecker) checkFields(t flatbufferTable, field, depth int) (views int) {
-	const binaryView, stringView = 23, 24 // members of the union Type in Schema.fbs
 	if depth > maxArrowDepth {
 		panic(errArrowDepth)
 	}
@@ -171,8 +175,14 @@ func (c *arrowMetadataChecker) checkFields(t flatbufferTable, field, depth int) 
 		f.spendDecodeBudget(f.vectorLength(fbFieldName))
 		f.checkKeyValuePairs(fbFieldMetadata)
 
+		// The Arrow library can't convert the byte order of these types, and would return wrong values.
+		kind := f.GetByteSlot(vtableSlot(fbFieldType), 0)
+		if c.isBigEndian && fbRunEndEncoded <= kind && kind <= fbLargeListView {
+			panic(errArrowByteOrder)
+		}
+
 		fieldViews := c.checkFields(f, fbFieldChildren, depth+1)
-		if kind := f.GetByteSlot(vtableSlot(fbFieldType), 0); kind == binaryView || kind == stringView {
+		if kind == fbBinaryView || kind == fbStringView {
 			fieldViews++
 		}
 		if f.Offset(vtableSlot(fbFieldDictionary)) == 0 {

@@ -35,6 +35,8 @@ const (
 var (
 	errArrowSize  = errors.New("the Arrow data declares an impossible size, or a record batch over 2 GiB")
 	errArrowDepth = fmt.Errorf("its types are nested to more levels than the limit of %d", maxArrowDepth)
+
+	errArrowByteOrder = errors.New("big-endian data with view types or run-end encoding is not supported: write it with plain types")
 )
 
 // ReadArrowStream reads an untrusted Arrow IPC stream. It doesn't read past the end of the stream. The caller must
@@ -272,7 +274,7 @@ func (a boundedAllocator) Allocate(size int) []byte {
 
 // recoverMalformed turns a panic caused by malformed Arrow data into an error.
 func recoverMalformed(err *error) {
-	if p := recover(); p == errArrowSize || p == errArrowDepth { // valid data can exceed these limits
+	if p := recover(); p == errArrowSize || p == errArrowDepth || p == errArrowByteOrder { // valid data can exceed these limits
 		*err = p.(error)
 	} else if p != nil {
 		*err = fmt.Errorf("malformed Arrow data: %v", p)

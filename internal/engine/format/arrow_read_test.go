@@ -9,8 +9,11 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/endian"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // readFirstStreamBatch and readFirstFileBatch read the first record batch of Arrow data, as a stream and as a file.
@@ -74,6 +77,45 @@ func TestReadArrow_SurvivesAnyCorruptByte(t *testing.T) {
 			data := bytes.Clone(file.Bytes())
 			data[at] = value
 			read(data)
+		}
+	}
+}
+
+// The Arrow library doesn't convert the byte order of some types, or of the fields that follow them in a struct, and
+// reports no error.
+func TestReadArrow_ConvertsOrRefusesBigEndianData(t *testing.T) {
+	const swappedOne = "16777216"
+	number := arrow.Field{Name: "n", Type: arrow.PrimitiveTypes.Int32}
+	for _, test := range []struct {
+		first     arrow.DataType
+		isRefused bool
+	}{
+		{arrow.BinaryTypes.String, false},
+		{arrow.BinaryTypes.StringView, true},
+		{arrow.BinaryTypes.BinaryView, true},
+		{arrow.ListViewOf(number.Type), true},
+		{arrow.LargeListViewOf(number.Type), true},
+		{arrow.RunEndEncodedOf(number.Type, number.Type), true},
+	} {
+		fields := []arrow.Field{{Name: "s", Type: arrow.StructOf(arrow.Field{Name: "first", Type: test.first, Nullable: true}, number)}}
+		schema := arrow.NewSchemaWithEndian(fields, nil, endian.BigEndian)
+		batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"s": {"first": null, "n": `+swappedOne+`}}]`))
+		must.OK(t, err)
+		var file bytes.Buffer
+		writer := must.Get(ipc.NewFileWriter(&file, ipc.WithSchema(schema)))
+		must.OK(t, writer.Write(batch), writer.Close())
+
+		_, streamErr := ReadArrowStream(bytes.NewReader(file.Bytes()[8:]))
+		got, err := readFirstFileBatch(file.Bytes())
+		for _, err := range []error{streamErr, err} {
+			if isRefused := err != nil && strings.Contains(err.Error(), "big-endian"); isRefused != test.isRefused {
+				t.Errorf("%v: got the error %v", test.first, err)
+			}
+		}
+		if err == nil {
+			if n := got.Column(0).(*array.Struct).Field(1).ValueStr(0); n != "1" {
+				t.Errorf("%v: got %s, want 1", test.first, n)
+			}
 		}
 	}
 }

@@ -25,6 +25,7 @@ type streamCommitState struct {
 	markerHasTableIdentity bool     // the bookmark's marker already describes the table; see saveTableIdentityInMarker
 	existingColumns        []column // the table's columns; nil before the first write
 	mustRejectNullKeys     bool     // see indexTreatsNullsAsDistinct
+	needsInsert            bool     // COPY would refuse the table, or bypass its rules
 
 	upsertTempTable      string // the temporary table last used for upserts; see ensureUpsertTempTable
 	tempTableMayHaveRows bool   // the open transaction may have put rows into the temporary table

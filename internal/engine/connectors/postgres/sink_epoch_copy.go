@@ -18,7 +18,8 @@ import (
 )
 
 // This file writes the rows of a stream's epoch, within the transaction that Commit has opened. Without a key, COPY
-// adds the rows directly to the output table. With a key, it fills a temporary table, from which they are upserted.
+// adds the rows directly to the output table. With a key, it fills a temporary table, from which they are upserted. Rows
+// also take that detour if the output is a view, or has rules or row-level security, because only INSERT supports these.
 //
 // One bad row makes PostgreSQL refuse a whole COPY. Each COPY therefore runs under a savepoint, and is repeated for
 // both halves of its rows if it fails, until the bad rows are isolated and become dead letters.
@@ -69,6 +70,11 @@ func (t *TableSink) ensureOutputTable(ctx context.Context, result []column) erro
 	if err != nil {
 		return err
 	}
+	t.needsInsert, err = t.queryExists(ctx,
+		"FROM pg_class WHERE oid = to_regclass($1) AND (relhasrules OR relrowsecurity AND row_security_active(oid))", t.quotedTableName())
+	if err != nil {
+		return err
+	}
 	t.existingColumns, err = t.queryColumns(ctx, t.quotedTableName())
 	return err
 }
@@ -90,9 +96,9 @@ func (t *TableSink) writeEpochBatches(ctx context.Context, batches []arrow.Recor
 	return nil
 }
 
-// writeBatches writes the batches. If the job has a key, the rows pass through a temporary table. Each row gets a
-// sequence number there, because a scan may not return the rows in their original order: PostgreSQL can put a later row
-// into a gap in an earlier page.
+// writeBatches writes the batches. If the rows pass through a temporary table, each gets a sequence number there,
+// because a scan may not return the rows in their original order: PostgreSQL can put a later row into a gap in an
+// earlier page.
 func (c *epochCopier) writeBatches(ctx context.Context, note func(*pb.Note)) (err error) {
 	schema := c.batches[0].Schema()
 	if schema.NumFields() == 0 {
@@ -106,13 +112,13 @@ func (c *epochCopier) writeBatches(ctx context.Context, note func(*pb.Note)) (er
 	if err != nil {
 		return err
 	}
-	if mapping := c.buffer.columnMapping; len(mapping.keyColumns) > 0 {
+	if mapping := c.buffer.columnMapping; len(mapping.keyColumns) > 0 || c.needsInsert {
 		if err := c.ensureUpsertTempTable(ctx, mapping); err != nil {
 			return err
 		}
 		c.copyTargetTable = c.upsertTempTable
 		c.extraColumnNames = "_millrace_row, "
-		c.afterCopySQL = c.upsertSQL(c.upsertTempTable, mapping, "_millrace_row DESC") + "; " + c.afterCopySQL
+		c.afterCopySQL = c.moveTempRowsSQL(mapping) + "; " + c.afterCopySQL
 	}
 
 	var number []byte
@@ -129,6 +135,16 @@ func (c *epochCopier) writeBatches(ctx context.Context, note func(*pb.Note)) (er
 		}
 	}
 	return c.copyOrBisectRows(ctx, 0, c.buffer.rowCount())
+}
+
+// moveTempRowsSQL returns the statement that adds the temporary table's rows to the output table. Without a key, it
+// stores the given values of identity columns, as COPY does.
+func (t *TableSink) moveTempRowsSQL(mapping columnMapping) string {
+	if len(mapping.keyColumns) > 0 {
+		return t.upsertSQL(t.upsertTempTable, mapping, "_millrace_row DESC")
+	}
+	return fmt.Sprintf("INSERT INTO %s (%s) OVERRIDING SYSTEM VALUE SELECT %[2]s FROM %s ORDER BY _millrace_row",
+		t.quotedTableName(), joinQuotedNames(mapping.outputColumns()), t.upsertTempTable)
 }
 
 // ensureUpsertTempTable prepares the temporary table for the mapped columns. The table lasts as long as the

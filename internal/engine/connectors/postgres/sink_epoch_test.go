@@ -44,6 +44,7 @@ func TestTableSink_WritesToRealServer(t *testing.T) {
 		"deletes":         testDeletesMatchModel, "empty_text": testRefusesNumbersInEmptyText, "rows_of_many_sizes": testLastRowPerKeyWins,
 		"wrong_deletes": testRejectsInvalidDeletes, "frozen_driver": testFencesFrozenDriver, "steady_catalog": testReusesTempTable, "without_tls": testPlaintextRequiresOptIn,
 		"write_only_rows": testWriteOnlyHidesStoredRows, "write_only_errors": testWriteOnlyRedactsErrors, "write_only_connection": testWriteOnlyConnDropsDetails,
+		"needs_insert": testInsertsWhereCopyDiffers, "quoted_types": testIgnoresQuotesAroundTypes,
 		"pooler_keeps_nothing": testLeavesNoStateInPooler, "pooler_changes_connections": testSurvivesPoolerReconnects,
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -71,6 +72,37 @@ func testEscapesCopyEndMarker(t *testing.T, to *TableSink) {
 	must.OK(t, to.Commit(t.Context(), textResults(want...), nil))
 	if got := queryStrings(t, to, "SELECT v FROM t ORDER BY ctid"); !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+// COPY refuses views and tables with row-level security, and ignores rules.
+func testInsertsWhereCopyDiffers(t *testing.T, db *TableSink) {
+	must.OK(t, db.execf(t.Context(), `CREATE TABLE t (v text CHECK (v <> 'bad'));
+		CREATE VIEW viewed AS TABLE t;
+		CREATE TABLE ruled (v text); CREATE RULE redirect AS ON INSERT TO ruled DO INSTEAD INSERT INTO t VALUES (new.v);
+		ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY everything ON t USING (true);
+		CREATE ROLE tenant; GRANT ALL ON t, viewed, ruled, millrace_progress TO tenant`))
+	defer queryStrings(t, db, "DROP TABLE t, ruled CASCADE")
+
+	for _, table := range []string{"t", "viewed", "ruled"} {
+		to := newTestSink(&pb.PostgresSink{Url: db.spec.GetUrl(), Table: table}, table)
+		defer to.Close()
+		must.Get(to.Fence(t.Context()))
+		queryStrings(t, to, "SET ROLE tenant")
+		rejected := collectRejects(to)
+		err := to.Commit(t.Context(), textResults("b", "bad", "a", "a"), nil)
+		if got := fmt.Sprint(queryStrings(t, db, "DELETE FROM t RETURNING v"), *rejected); err != nil || got != `[b a a] [{"v":"bad"}]` {
+			t.Errorf("%s: got %s: %v", table, got, err)
+		}
+	}
+}
+
+func testIgnoresQuotesAroundTypes(t *testing.T, to *TableSink) {
+	queryStrings(t, to, `CREATE TABLE t (a text, b bytea[], c date, d jsonb, e json, f uuid, g money, h "char", i integer)`)
+	want := must.Get(to.queryColumns(t.Context(), "t"))
+	queryStrings(t, to, "SET quote_all_identifiers = on")
+	if got := must.Get(to.queryColumns(t.Context(), "t")); !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }
 

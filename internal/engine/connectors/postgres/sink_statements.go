@@ -84,7 +84,22 @@ func (s *sinkSession) queryColumns(ctx context.Context, table string) ([]column,
 	if err != nil {
 		return nil, err
 	}
-	return pgx.CollectRows(rows, pgx.RowToStructByPos[column])
+	columns, err := pgx.CollectRows(rows, pgx.RowToStructByPos[column])
+	for i, c := range columns {
+		columns[i].Type = unquoteBuiltinType(c.Type)
+		columns[i].BaseType = unquoteBuiltinType(c.BaseType)
+	}
+	return columns, err
+}
+
+// unquoteBuiltinType removes the quotes that the setting quote_all_identifiers puts around the names of some types, which
+// would make them look like unknown types.
+func unquoteBuiltinType(name string) string {
+	unquoted := strings.ReplaceAll(name, `"`, "")
+	if slices.Contains([]string{"bytea", "date", "json", "jsonb", "money", "text", "uuid"}, strings.TrimSuffix(unquoted, "[]")) {
+		return unquoted
+	}
+	return name
 }
 
 // upsertSQL returns the statement that upserts one row per key: the first in the given order. The statement sorts by

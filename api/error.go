@@ -137,7 +137,7 @@ var contextErrorByCode = map[Code]error{Cancelled: context.Canceled, Timeout: co
 const errorDomain = "millrace"
 
 // GRPCStatus encodes the error as a gRPC status. gRPC calls it when a service returns an
-// *Error. If necessary, it shortens the message and the details, so that the status fits into 8 KiB of trailers.
+// *Error. If necessary, it shortens the message and the details, so that the status fits into 4 KiB of trailers.
 func (e *Error) GRPCStatus() *status.Status {
 	for maxPartBytes := maxStatusBytes; ; maxPartBytes = maxPartBytes * 3 / 4 {
 		s := e.shortened(maxPartBytes).encodeStatus()
@@ -236,19 +236,28 @@ func isCertificateRefusal(message string) bool {
 }
 
 // brokenCallPrefixes are the beginnings of gRPC's messages for a call that ended without a status, for example because
-// a reverse proxy lost the coordinator. gRPC gives these errors various codes, but they mean the same as a broken
-// connection. Other clients simply retry every error without an ErrorInfo. This client must recognize them, because it
-// reopens streams without a deadline, and would repeat a permanent error forever, such as an oversized message.
+// a reverse proxy lost the coordinator or found the call idle. gRPC gives these errors various codes, but they mean the
+// same as a broken connection. Other clients simply retry every error without an ErrorInfo. This client must recognize
+// them, because it reopens streams without a deadline, and would repeat a permanent error forever, such as an oversized
+// message.
 var brokenCallPrefixes = []string{
 	"stream terminated by RST_STREAM",
 	"server closed the stream without sending trailers",
 	"unexpected EOF",
 	"unexpected HTTP status code received from server: 5",
+	"unexpected HTTP status code received from server: 408",
 }
+
+// envoyTimeoutMessages are the messages with which Envoy ends a call that has exceeded its idle timeout or its route's
+// timeout. Depending on Envoy's version, their code is UNAVAILABLE, UNKNOWN or DEADLINE_EXCEEDED.
+var envoyTimeoutMessages = []string{"stream timeout", "upstream request timeout"}
 
 // isBrokenCall reports whether a status stands for a call that broke on its way. A server also resets a stream whose
 // deadline has passed, which is not an outage.
 func isBrokenCall(s *status.Status) bool {
+	if slices.Contains(envoyTimeoutMessages, s.Message()) {
+		return true
+	}
 	hasPrefix := func(prefix string) bool { return strings.HasPrefix(s.Message(), prefix) }
 	return s.Code() != codes.DeadlineExceeded && slices.ContainsFunc(brokenCallPrefixes, hasPrefix)
 }

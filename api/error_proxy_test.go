@@ -18,11 +18,14 @@ type brokenCall struct {
 	stream uint32
 }
 
-func (c brokenCall) writeHeaders(status, contentType string, endsStream bool) {
+func (c brokenCall) writeHeaders(status, contentType string, endsStream bool, more ...hpack.HeaderField) {
 	var block bytes.Buffer
 	encoder := hpack.NewEncoder(&block)
 	encoder.WriteField(hpack.HeaderField{Name: ":status", Value: status})
 	encoder.WriteField(hpack.HeaderField{Name: "content-type", Value: contentType})
+	for _, field := range more {
+		encoder.WriteField(field)
+	}
 	c.WriteHeaders(http2.HeadersFrameParam{StreamID: c.stream, BlockFragment: block.Bytes(), EndHeaders: true, EndStream: endsStream})
 }
 
@@ -53,6 +56,12 @@ func TestError_CallBrokenByProxyIsUnavailable(t *testing.T) {
 			c.WriteData(c.stream, true, data)
 		}
 	}
+	envoyReply := func(code, message string) func(brokenCall) {
+		return func(c brokenCall) {
+			c.writeHeaders("200", "application/grpc", true,
+				hpack.HeaderField{Name: "grpc-status", Value: code}, hpack.HeaderField{Name: "grpc-message", Value: message})
+		}
+	}
 	for name, respond := range map[string]func(brokenCall){
 		"reset with CANCEL":         reset(http2.ErrCodeCancel),
 		"reset with INTERNAL_ERROR": reset(http2.ErrCodeInternal),
@@ -61,6 +70,9 @@ func TestError_CallBrokenByProxyIsUnavailable(t *testing.T) {
 		"no trailers":               endAfter(),
 		"half a message":            endAfter(0, 0, 0, 0, 9, 1),
 		"an error page":             func(c brokenCall) { c.writeHeaders("500", "text/html", true) },
+		"an ALB's idle timeout":     func(c brokenCall) { c.writeHeaders("408", "text/html", true) },
+		"Envoy's idle timeout":      envoyReply("2", "stream timeout"),
+		"Envoy's route timeout":     envoyReply("4", "upstream request timeout"),
 	} {
 		t.Run(name, func(t *testing.T) {
 			listener := must.Get(net.Listen("tcp", "127.0.0.1:0"))

@@ -11,11 +11,12 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// An error travels in gRPC's trailers, which the libraries for Java, C++ and Python limit to 8 KiB. In place of a larger
-// error, these clients report a transport error, which they would retry. This file shortens an error so that it fits.
+// An error travels in gRPC's trailers, which nginx by default limits to 4 KiB, and the libraries for Java, C++ and
+// Python to 8 KiB. In place of a larger error, a client sees a transport error, which it would retry. This file shortens
+// an error so that it fits.
 
 // maxStatusBytes limits the size of a status on the wire. It leaves room for the other trailers, and for their names.
-const maxStatusBytes = 7 << 10
+const maxStatusBytes = 4<<10 - 512
 
 // statusWireBytes returns the size of a status in the trailers. They contain the message in percent-encoding, and then
 // the whole status, including the message, in base64.
@@ -72,12 +73,19 @@ func shortenFailure(f *pb.Failure, maxBytes int) *pb.Failure {
 	return short
 }
 
-// shortenNote drops the values and remedies of an oversized note, because truncating them would change their meaning.
+// shortenNote shortens the text of an oversized note. It drops the values and remedies only if they are too large by
+// themselves, because truncating them would change their meaning.
 func shortenNote(n *pb.Note, maxBytes int) *pb.Note {
 	if fitsInto(n, maxBytes) {
 		return n
 	}
-	return &pb.Note{Kind: shortenText(n.GetKind(), maxBytes), Severity: n.GetSeverity(), Text: shortenText(n.GetText(), maxBytes)}
+	short := proto.CloneOf(n)
+	short.Text = ""
+	if !fitsInto(short, maxBytes) {
+		short = &pb.Note{Kind: shortenText(n.GetKind(), maxBytes), Severity: n.GetSeverity()}
+	}
+	short.Text = shortenText(n.GetText(), maxBytes)
+	return short
 }
 
 // fitsInto reports whether a message can be encoded, which requires valid UTF-8, in at most maxBytes bytes.

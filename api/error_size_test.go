@@ -27,7 +27,7 @@ func errorWithEveryDetail(text string, listLength int) *Error {
 	}
 }
 
-// The gRPC libraries of other languages drop an error whose trailers exceed 8 KiB.
+// By default, nginx drops an error whose trailers exceed 4 KiB.
 func TestGRPCStatus_FitsIntoTrailers(t *testing.T) {
 	for _, unit := range []string{"x", "ü", "%", "\n", "\xff."} {
 		for _, size := range []struct{ text, list int }{{1, 1}, {1, 2_000}, {300, 1}, {300, 20}, {3_000, 1}, {100_000, 3}} {
@@ -42,7 +42,7 @@ func TestGRPCStatus_FitsIntoTrailers(t *testing.T) {
 					wireBytes += 2
 				}
 			}
-			if wireBytes > 8<<10 {
+			if wireBytes > 4<<10 {
 				t.Errorf("%s: the trailers have %d bytes", name, wireBytes)
 			}
 
@@ -61,10 +61,23 @@ func TestGRPCStatus_FitsIntoTrailers(t *testing.T) {
 }
 
 func TestGRPCStatus_KeepsErrorThatFits(t *testing.T) {
-	sent := errorWithEveryDetail(strings.Repeat("x", 150), 3)
+	sent := errorWithEveryDetail(strings.Repeat("x", 60), 3)
 	got := AsError(sent.GRPCStatus().Err())
 	if got.Message != sent.Message || !proto.Equal(got.Failure, sent.Failure) || !proto.Equal(got.Note, sent.Note) ||
 		!slices.Equal(got.Violations, sent.Violations) {
 		t.Errorf("got %+v, want %+v", *got, *sent)
+	}
+}
+
+func TestGRPCStatus_KeepsRemediesOfLongNote(t *testing.T) {
+	text := "start" + strings.Repeat("x", 3_000) + "end"
+	sent := &pb.Note{Kind: "some_kind", Text: text, Values: map[string]string{"file": "a.csv"}, Remedies: []*pb.Remedy{{DeletesData: true}}}
+	got := AsError((&Error{Code: Invalid, Message: text, Note: sent}).GRPCStatus().Err()).Note
+	if !strings.HasPrefix(got.GetText(), "start") || !strings.HasSuffix(got.GetText(), "end") {
+		t.Errorf("the text has lost its start or its end: %s", got.GetText())
+	}
+	got.Text = text
+	if !proto.Equal(got, sent) {
+		t.Errorf("got the values %v and the remedies %v", got.GetValues(), got.GetRemedies())
 	}
 }

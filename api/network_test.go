@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -32,6 +33,7 @@ type remoteLeader struct {
 	pb.UnimplementedFleetServiceServer
 	handle           func(context.Context) error // decides how each watch and each upload ends
 	isDown           atomic.Bool                 // new connections are refused
+	failure          *pb.Failure                 // if it is set, every job has failed
 	dropsLargeWrites bool
 	outageReports    atomic.Int32 // the calls of OnWait's function
 }
@@ -59,7 +61,14 @@ func (*remoteLeader) StartJob(context.Context, *pb.StartJobRequest) (*pb.StartJo
 	return &pb.StartJobResponse{}, nil
 }
 
-func (*remoteLeader) GetJob(_ context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
+func (f *remoteLeader) ReadResult(*pb.ReadResultRequest, pb.JobService_ReadResultServer) error {
+	return &Error{Code: Failed, Message: f.failure.GetMessage(), Failure: f.failure}
+}
+
+func (f *remoteLeader) GetJob(_ context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
+	if f.failure != nil {
+		return &pb.GetJobResponse{Job: &pb.Job{State: pb.JobState_JOB_STATE_FAILED, Failure: f.failure}}, nil
+	}
 	if r.GetId() == "" {
 		return nil, errorf(NotFound, "no such job")
 	}
@@ -271,16 +280,17 @@ func TestLeaderConn_ErrorsNameTheProxy(t *testing.T) {
 const nginxConfig = `daemon off; master_process off; pid pid; events {}
 http {
 	access_log off; client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+	client_max_body_size 0;
 	server { listen unix:%s/front http2; location / { grpc_pass unix:%[1]s/back; } }
 }`
 
-func TestWatch_SurvivesRestartBehindNginx(t *testing.T) {
+// startNginx starts a proxy from the socket "front" to the socket "back" in a new folder. The context ends if it exits.
+func startNginx(t *testing.T) (running context.Context, dir string) {
 	longtest.Skip(t)
 	if _, err := exec.LookPath("nginx"); err != nil {
 		t.Skip("nginx is not installed")
 	}
-	dir := t.TempDir()
-	first := (&remoteLeader{handle: hang}).serve(t, must.Get(net.Listen("unix", dir+"/back")))
+	dir = t.TempDir()
 	must.Do(os.WriteFile(dir+"/conf", fmt.Appendf(nil, nginxConfig, dir), 0o600))
 	nginx := exec.CommandContext(t.Context(), "nginx", "-p", dir, "-c", "conf", "-e", "stderr")
 	nginx.Stderr = t.Output()
@@ -288,7 +298,12 @@ func TestWatch_SurvivesRestartBehindNginx(t *testing.T) {
 	running, exited := context.WithCancel(context.Background())
 	go func() { nginx.Wait(); exited() }()
 	t.Cleanup(func() { <-running.Done() })
+	return running, dir
+}
 
+func TestWatch_SurvivesRestartBehindNginx(t *testing.T) {
+	running, dir := startNginx(t)
+	first := (&remoteLeader{handle: hang}).serve(t, must.Get(net.Listen("unix", dir+"/back")))
 	restart := func(error) { (&remoteLeader{handle: succeed}).serve(t, must.Get(net.Listen("unix", dir+"/back"))) }
 	client := must.Get(Dial("unix://"+dir+"/front", OnWait(restart)))
 	defer client.Close()
@@ -298,5 +313,29 @@ func TestWatch_SurvivesRestartBehindNginx(t *testing.T) {
 			t.Fatal(err)
 		}
 		first.Stop()
+	}
+}
+
+func TestResult_ReportsWholeFailure(t *testing.T) {
+	f := &remoteLeader{failure: errorWithEveryDetail(strings.Repeat("x", 8_000), 2).Failure}
+	client, _ := f.client(t)
+	if _, err := client.Result(t.Context(), "j"); CodeOf(err) != Failed || !proto.Equal(AsError(err).Failure, f.failure) {
+		t.Errorf("got %.100v, want the job's whole failure", err)
+	}
+}
+
+func TestResult_ReportsLongFailureBehindNginx(t *testing.T) {
+	// These characters differ in how well HTTP/2 compresses them, and in whether gRPC escapes them.
+	for _, unit := range []string{"x", "{", "\n"} {
+		running, dir := startNginx(t)
+		f := &remoteLeader{failure: errorWithEveryDetail(strings.Repeat(unit, 8_000), 2).Failure}
+		f.serve(t, must.Get(net.Listen("unix", dir+"/back")))
+		ctx, giveUp := context.WithCancel(running)
+		client := must.Get(Dial("unix://"+dir+"/front", OnWait(func(error) { giveUp() })))
+		defer client.Close()
+		must.Get(client.fleetService.DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{}, grpc.WaitForReady(true)))
+		if _, err := client.Result(ctx, "j"); CodeOf(err) != Failed || !proto.Equal(AsError(err).Failure, f.failure) {
+			t.Errorf("%q: got %.100v, want the job's whole failure", unit, err)
+		}
 	}
 }

@@ -125,7 +125,7 @@ func (r *Result) prepareReconnect(cause error) error {
 	}
 	hasReceivedData := r.header != nil
 	if !r.client.canReopenStream(cause, hasReceivedData, r.startedAt) {
-		return toClientError(cause)
+		return r.withWholeFailure(toClientError(cause))
 	}
 	if !r.reconnectBackoff.wait(r.ctx, cause) {
 		return toClientError(cause)
@@ -134,6 +134,19 @@ func (r *Result) prepareReconnect(cause error) error {
 	r.stream = nil
 	r.client.outageReporter.recordStreamFailure(&r.streamFailures, cause)
 	return nil
+}
+
+// withWholeFailure replaces the failure in a failed job's error, which may have been shortened to fit into gRPC's
+// trailers, with the one in the job's status. It returns the error unchanged if that status can't be read.
+func (r *Result) withWholeFailure(err error) error {
+	if CodeOf(err) != Failed {
+		return err
+	}
+	job, _ := r.client.Get(WithRetryTimeout(r.ctx, 0), r.request.GetId())
+	if job.GetState() != pb.JobState_JOB_STATE_FAILED {
+		return err
+	}
+	return &Error{Code: Failed, Message: job.GetFailure().GetMessage(), Failure: job.GetFailure(), Answered: true}
 }
 
 // receiveOnce returns the next message. If no stream is open, it first opens one at r.resumeToken.

@@ -39,6 +39,9 @@ type BookmarkMarkers struct {
 	RefilledIDs []string
 	// HasUnmarkedRows means that the output has rows, but no marker.
 	HasUnmarkedRows bool
+	// MayHaveLostMarker means that the output has no marker, but may still have the rows of a bookmark, because it
+	// stores its markers apart from its rows.
+	MayHaveLostMarker bool
 }
 
 // allForKey returns the markers of the bookmarks with the given name. There are several only if two outputs were

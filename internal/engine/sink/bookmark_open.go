@@ -247,7 +247,7 @@ func (o *bookmarkOpener) mismatchKind() *note.Kind {
 		return note.BookmarkForeign
 	case found != nil && done == nil:
 		return note.BookmarkLost
-	case found == nil && done != nil:
+	case found == nil && done != nil, o.markers.MayHaveLostMarker && o.abandonedBookmarkID != "":
 		return note.MarkerMissing
 	case !o.isOutputAtLastCommit(), len(o.markers.allForKey(name)) > 1:
 		return note.BookmarkDiffers
@@ -283,7 +283,7 @@ func (o *bookmarkOpener) isOutputShared() bool {
 var topicMismatchTexts = map[*note.Kind]string{
 	note.BookmarkForeign: "the bookmark is another user's",
 	note.BookmarkLost:    "the bookmark is not in this store",
-	note.MarkerMissing:   "the bookmark belongs to another topic, or to a deleted one",
+	note.MarkerMissing:   "the bookmark belongs to another topic or to a deleted one, or Kafka has lost the job's progress",
 	note.BookmarkDiffers: "the two are at different commits",
 }
 
@@ -293,7 +293,7 @@ func (o *bookmarkOpener) mismatchNote(kind *note.Kind) *pb.Note {
 	done := o.state.GetDone().GetMarker()
 	id := cmp.Or(found, done, o.markers.ForKey(""), cmp.Or(o.markers.All...)).GetId()
 	if jobspec.SendsMessages(to) {
-		return note.TopicBookmark.New("output", o.draft.Output, "bookmark", id, "problem", topicMismatchTexts[kind])
+		return note.TopicBookmark.New("output", o.draft.Output, "bookmark", cmp.Or(id, o.abandonedBookmarkID), "problem", topicMismatchTexts[kind])
 	}
 	output := o.draft.Output
 	field := string(connectorspec.SinkFieldName(to))

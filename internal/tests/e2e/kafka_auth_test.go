@@ -121,7 +121,7 @@ var kafkaLogins = []struct{ variables, url, rules string }{
 func testMissingProgressTopic(c *kafkaUserEnv) {
 	login := kafkaLogins[0]
 	c.wantFailure(c.runWithEnv(login.variables, "run", "--follow", "FROM input", "a.json", "-o", fmt.Sprintf(login.url, "out")), "millrace-progress is missing", "cleanup.policy=compact")
-	must.OK(c, c.AddTopics(c.Context(), "millrace-progress"))
+	must.OK(c, c.AddProgressTopic(c.Context()))
 }
 
 // With a wrong login, each stream fails without being stopped, and its error says how to log in.

@@ -47,7 +47,7 @@ func TestKafka_SchemaRegistryDecodesEvolvingSchemas(t *testing.T) {
 	}
 	t.Parallel()
 	broker := startSecuredKafka(t)
-	if err := broker.AddTopics(t.Context(), "millrace-progress"); err != nil {
+	if err := broker.AddProgressTopic(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	for name, test := range map[string]func(*registryEnv){"formats": testRegistryFormats, "field": testSchemaGainsField, "executors": testExecutorsSeeNewField} {

@@ -161,6 +161,10 @@ func restoreFixtureBroker(w *testEnv) *fixtureBroker {
 		}
 		must.OK(w, b.client.ProduceSync(w.Context(), records...).FirstErr())
 	}
+
+	// A dump has no configurations, so restore the one with which the release created the progress topic.
+	compact := []kadm.AlterConfig{{Name: "cleanup.policy", Value: new("compact")}}
+	must.Get(kadm.NewClient(b.client).AlterTopicConfigs(w.Context(), compact, "millrace-progress"))
 	return b
 }
 

@@ -183,7 +183,16 @@ func (s *SecuredBroker) grantACL(ctx context.Context, user string, right ACL) er
 
 // AddTopics creates topics with one partition each, and waits until they can be read.
 func (s *SecuredBroker) AddTopics(ctx context.Context, topics ...string) error {
-	created, err := s.Admin.CreateTopics(ctx, 1, 1, nil, topics...)
+	return s.addTopics(ctx, nil, topics...)
+}
+
+// AddProgressTopic creates millrace-progress, as an administrator would.
+func (s *SecuredBroker) AddProgressTopic(ctx context.Context) error {
+	return s.addTopics(ctx, map[string]*string{"cleanup.policy": new("compact")}, "millrace-progress")
+}
+
+func (s *SecuredBroker) addTopics(ctx context.Context, config map[string]*string, topics ...string) error {
+	created, err := s.Admin.CreateTopics(ctx, 1, 1, config, topics...)
 	for err = cmp.Or(err, created.Error()); err == nil; err = ctx.Err() {
 		if ends, err := s.Admin.ListEndOffsets(ctx, topics...); cmp.Or(err, ends.Error()) == nil {
 			break

@@ -26,6 +26,8 @@ type Server struct {
 	// Address is the server's host:port.
 	Address string
 
+	controllerAddress string // of Kafka's controller
+
 	folder     string
 	newCommand func() *exec.Cmd
 	process    *exec.Cmd
@@ -107,8 +109,25 @@ func StartKafka() (*Server, error) {
 	return startKafkaWithSettings(func(string) (listeners, settings string, err error) { return "", "", nil })
 }
 
+// StartKafkaPair starts a cluster of the brokers 1 and 2. It survives the loss of the second, because only the first
+// is a controller.
+func StartKafkaPair() (first, second *Server, err error) {
+	const shared = "transaction.state.log.replication.factor=2\n"
+	first, err = startKafkaWithSettings(func(string) (listeners, settings string, err error) { return "", shared, nil })
+	if err != nil {
+		return nil, nil, err
+	}
+
+	own := "process.roles=broker\nnode.id=2\nlisteners=PLAINTEXT://BROKER\ncontroller.quorum.voters=1@" + first.controllerAddress + "\n"
+	second, err = startKafkaWithSettings(func(string) (listeners, settings string, err error) { return "", shared + own, nil })
+	if err != nil {
+		return nil, nil, errors.Join(err, first.Close())
+	}
+	return first, second, nil
+}
+
 // startKafkaWithSettings starts a broker. It calls the function more with the broker's folder, to get additional
-// listeners and settings. Each listener must be preceded by a comma.
+// listeners, and settings that override the usual ones. Each listener must be preceded by a comma.
 func startKafkaWithSettings(more func(folder string) (listeners, settings string, err error)) (*Server, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
@@ -137,10 +156,10 @@ func startKafkaWithSettings(more func(folder string) (listeners, settings string
 	}
 
 	settings := filepath.Join(folder, "server.properties")
-	text := strings.NewReplacer("BROKER", "127.0.0.1:"+ports[0]+listeners, "CONTROL", "127.0.0.1:"+ports[1], "FOLDER", folder).Replace(`process.roles=broker,controller
+	text := strings.NewReplacer("BROKER", "127.0.0.1:"+ports[0]+listeners, "QUORUM", "127.0.0.1:"+ports[1], "FOLDER", folder).Replace(`process.roles=broker,controller
 node.id=1
-controller.quorum.voters=1@CONTROL
-listeners=PLAINTEXT://BROKER,CONTROLLER://CONTROL
+controller.quorum.voters=1@QUORUM
+listeners=PLAINTEXT://BROKER,CONTROLLER://QUORUM
 advertised.listeners=PLAINTEXT://BROKER
 controller.listener.names=CONTROLLER
 inter.broker.listener.name=PLAINTEXT
@@ -165,6 +184,7 @@ group.initial.rebalance.delay.ms=0
 		return nil, fmt.Errorf("format Kafka's folder: %w: %s", err, output)
 	}
 	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, newCommand: func() *exec.Cmd { return run("kafka.Kafka", settings) }}
+	s.controllerAddress = "127.0.0.1:" + ports[1]
 	return s, s.Start()
 }
 

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"iter"
 	"slices"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -15,7 +14,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -74,16 +72,17 @@ type rangeFetcher struct {
 
 // fetchWithRetries calls fetchOnce with retries. It retries long enough to survive a leader election.
 func (f *rangeFetcher) fetchWithRetries(ctx context.Context) ([]*kgo.Record, error) {
-	for deadline := time.Now().Add(requestTimeout); ; f.leaderBroker = nil {
-		messages, err := f.fetchOnce(ctx)
-		isRetriable := kerr.IsRetriable(err) || err == errEmptyFetch
-		if !isRetriable || time.Now().After(deadline) {
-			return messages, err
-		}
-		if err := sleep.For(ctx, requestTimeout/100); err != nil {
-			return nil, err
-		}
+	// The planner has seen the topic, so a broker that doesn't know it may only be behind.
+	isRetryable := func(err error) bool {
+		return isFailoverError(err) || errors.Is(err, kerr.UnknownTopicOrPartition) || err == errEmptyFetch
 	}
+	return retryDuringFailover(ctx, isRetryable, func() ([]*kgo.Record, error) {
+		messages, err := f.fetchOnce(ctx)
+		if err != nil {
+			f.leaderBroker = nil
+		}
+		return messages, err
+	})
 }
 
 // refreshLeader finds the partition's leader. It also checks that the topic is still the one in the plan.

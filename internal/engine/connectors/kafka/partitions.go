@@ -48,12 +48,17 @@ func parsePartitionKey(key string) (topic string, number int32, id string) {
 
 // ListPartitions returns the partitions that a job reads, in order. Each partition's range of offsets ends before the
 // first transaction that is still open.
-func ListPartitions(ctx context.Context, client *kgo.Client, spec *pb.Kafka) (partitions []*workpb.Partition, err error) {
-	defer func() {
-		if err != nil {
-			err = fmt.Errorf("list the partitions of %s: %w", strings.Join(spec.GetTopics(), ", "), err)
-		}
-	}()
+func ListPartitions(ctx context.Context, client *kgo.Client, spec *pb.Kafka) ([]*workpb.Partition, error) {
+	partitions, err := retryDuringFailover(ctx, isFailoverError, func() ([]*workpb.Partition, error) {
+		return listPartitionsOnce(ctx, client, spec)
+	})
+	if err != nil {
+		return nil, fmt.Errorf("list the partitions of %s: %w", strings.Join(spec.GetTopics(), ", "), err)
+	}
+	return partitions, nil
+}
+
+func listPartitionsOnce(ctx context.Context, client *kgo.Client, spec *pb.Kafka) (partitions []*workpb.Partition, _ error) {
 	ids, err := fetchTopicIDs(ctx, client, spec)
 	if err != nil {
 		return nil, err
@@ -149,8 +154,11 @@ type PartitionOffsets map[string]int64
 func FirstOffsetsAfter(
 	ctx context.Context, client *kgo.Client, spec *pb.Kafka, partitions []*workpb.Partition, at time.Time,
 ) (PartitionOffsets, error) {
-	first, err := kadm.NewClient(client).ListOffsetsAfterMilli(ctx, max(at.UnixMilli(), 0), spec.GetTopics()...)
-	if err = cmp.Or(err, dropUnselectedPartitions(spec, first)); err != nil {
+	first, err := retryDuringFailover(ctx, isFailoverError, func() (kadm.ListedOffsets, error) {
+		first, err := kadm.NewClient(client).ListOffsetsAfterMilli(ctx, max(at.UnixMilli(), 0), spec.GetTopics()...)
+		return first, cmp.Or(err, dropUnselectedPartitions(spec, first))
+	})
+	if err != nil {
 		return nil, fmt.Errorf("find the first messages of %s: %w", strings.Join(spec.GetTopics(), ", "), err)
 	}
 	offsets := PartitionOffsets{}

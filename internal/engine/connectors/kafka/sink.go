@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -72,7 +71,8 @@ type Sink struct {
 	sink.RejectHandler
 }
 
-// Check fails if the job may not write to the topic. For a finite job, it also fails if the brokers don't answer.
+// Check fails if the job may not write to the topic. For a finite job, it also fails if the brokers don't answer, or
+// report that the progress topic isn't compacted.
 func (s *Sink) Check(ctx context.Context) error {
 	if err := s.checkTopicName(); err != nil {
 		return err
@@ -87,8 +87,10 @@ func (s *Sink) Check(ctx context.Context) error {
 	} else if err != nil {
 		return processor.Ineligible("%v: check the brokers' addresses, and the settings tls and user", err)
 	}
-	client.Close()
-	return nil
+	defer client.Close()
+
+	// Fence checks this too, but only after the job has computed its whole result.
+	return checkProgressTopicCompacted(ctx, client, 0)
 }
 
 // validTopicNamePattern matches the names that Kafka allows.
@@ -152,7 +154,11 @@ func (s *Sink) Fence(ctx context.Context) ([]byte, error) {
 			return nil, err
 		}
 		s.producers[i] = client
-		if _, _, err := client.ProducerID(ctx); err != nil {
+		_, err = retryDuringFailover(ctx, isFailoverError, func() (int64, error) {
+			id, _, err := client.ProducerID(ctx)
+			return id, err
+		})
+		if err != nil {
 			return nil, fmt.Errorf("begin to write to Kafka: %w",
 				ExplainAccessDenied(err, "Write on the transactional IDs with the prefix millrace-"))
 		}
@@ -178,20 +184,14 @@ func (s *Sink) ensureTopicsExist(ctx context.Context) error {
 		return err
 	}
 	s.loadTopicMaxBatchBytes(ctx, client)
-	return createProgressTopic(ctx, client)
+	return createProgressTopic(ctx, client, s.Spec.GetTopics()[0])
 }
 
 // loadTopicMaxBatchBytes sets s.topicMaxBatchBytes to the size of the largest batch that the topic accepts.
 func (s *Sink) loadTopicMaxBatchBytes(ctx context.Context, client *kgo.Client) {
 	s.topicMaxBatchBytes = defaultProduceBatchBytes
-	// Ignore the error and keep the default limit, because the user may lack the permission to read the config.
-	topics, _ := kadm.NewClient(client).DescribeTopicConfigs(ctx, s.Spec.GetTopics()[0])
-	for _, topic := range topics {
-		for _, config := range topic.Configs {
-			if n, err := strconv.Atoi(config.MaybeValue()); err == nil && config.Key == "max.message.bytes" {
-				s.topicMaxBatchBytes = min(n, maxProduceBatchBytes)
-			}
-		}
+	if n, err := strconv.Atoi(fetchTopicSetting(ctx, client, s.Spec.GetTopics()[0], "max.message.bytes")); err == nil {
+		s.topicMaxBatchBytes = min(n, maxProduceBatchBytes)
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/sleep"
 	"github.com/millrace/millrace/internal/engine/sink"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // An incremental job leaves a marker in its output, which shows how far the job's bookmark has been committed there. A
@@ -45,7 +47,14 @@ func (s *Sink) ReadMarkers(ctx context.Context) (sink.BookmarkMarkers, error) {
 	if err != nil {
 		return sink.BookmarkMarkers{}, err
 	}
-	return sink.ParseOffsetMarkers(offsets)
+	if len(offsets) > 0 {
+		return sink.ParseOffsetMarkers(offsets)
+	}
+
+	// The marker isn't stored with the messages, so it can vanish without them.
+	partitions, err := ListPartitions(ctx, client, s.Spec)
+	hasBeenWritten := slices.ContainsFunc(partitions, func(p *workpb.Partition) bool { return p.To > 0 })
+	return sink.BookmarkMarkers{MayHaveLostMarker: hasBeenWritten}, err
 }
 
 // resolveTopicAndWriterID fails if the output topic is missing. For a job with a bookmark, it also sets s.WriterID, the

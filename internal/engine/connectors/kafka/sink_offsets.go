@@ -9,48 +9,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 )
-
-// progressTopic is the name of the compacted topic that stores each job's committed offsets. The offsets consist of a
-// small head, which changes with each commit, and an optional large base, which rarely does; see sink.SplitOffsets. The
-// head is stored under the key WriterID. The base is cut into chunks with the keys WriterID/0, WriterID/1 and so on,
-// which the headers of the head's message list.
-const progressTopic = "millrace-progress"
-
-// progressTopicPermissions are the permissions that a writer needs on the progress topic.
-const progressTopicPermissions = "Read and Write on the topic " + progressTopic
-
-// createProgressTopic creates the progress topic, unless it exists. It checks for the topic first, because few users
-// have permission to create topics. It asks for small segments, because every job reads the whole topic when it starts,
-// and Kafka compacts only closed segments. Some hosted services refuse the segment setting.
-func createProgressTopic(ctx context.Context, client *kgo.Client) error {
-	_, err := fetchOrCreateTopicID(ctx, client, progressTopic, false)
-	if !errors.Is(err, kerr.UnknownTopicOrPartition) {
-		return ExplainAccessDenied(err, progressTopicPermissions)
-	}
-
-	for _, config := range []map[string]*string{
-		{"cleanup.policy": new("compact"), "segment.bytes": new("16777216"), "delete.retention.ms": new("3600000")},
-		{"cleanup.policy": new("compact")},
-	} {
-		_, err = kadm.NewClient(client).CreateTopic(ctx, 1, -1, config, progressTopic)
-		if err == nil || errors.Is(err, kerr.TopicAlreadyExists) {
-			return nil
-		}
-	}
-
-	if errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.PolicyViolation) {
-		return processor.Fatal("the topic %s is missing, and the user may not create it: ask Kafka's administrator to create it with cleanup.policy=compact",
-			progressTopic)
-	}
-	return fmt.Errorf("create the topic %s: %w", progressTopic, err)
-}
 
 // sinkPartitioner sends committed offsets to partition 0, because an operator may have created the progress topic with
 // several partitions.
@@ -132,25 +95,22 @@ func (s *Sink) scanProgressTopic(ctx context.Context, timeout time.Duration, vis
 	}
 	defer reader.Close()
 
-	ends, err := kadm.NewClient(reader).ListEndOffsets(ctx, progressTopic)
-	if err == nil {
-		err = ends.Error()
-	}
+	nextOffset, endOffset, err := listProgressOffsets(ctx, reader)
 	if errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return nil
+	} else if err != nil {
+		return err
 	}
-	end, _ := ends.Lookup(progressTopic, 0)
 
 	// The job's messages wait in a queue until their transaction ends, so that they are visited in order.
 	var pending pendingMessageQueue
-	var nextOffset int64
 	poll := func(ctx context.Context) error {
 		fetches := reader.PollFetches(ctx)
 		fetches.EachRecord(func(r *kgo.Record) {
 			nextOffset = r.Offset + 1
 			if r.Attrs.IsControl() {
 				pending.applyTransactionMarker(r)
-			} else if r.Offset < end.Offset && s.ownsProgressKey(string(r.Key)) {
+			} else if r.Offset < endOffset && s.ownsProgressKey(string(r.Key)) {
 				pending = append(pending, pendingMessage{r, r.Attrs.IsTransactional()})
 			}
 			for ; len(pending) > 0 && !pending[0].isTransactionOpen; pending = pending[1:] {
@@ -161,7 +121,7 @@ func (s *Sink) scanProgressTopic(ctx context.Context, timeout time.Duration, vis
 	}
 
 	// Read up to the end that the topic had at the start, and then wait for the job's open transactions to end.
-	for err == nil && nextOffset < end.Offset {
+	for err == nil && nextOffset < endOffset {
 		err = poll(ctx)
 	}
 	waitCtx, cancel := context.WithTimeout(ctx, timeout)

@@ -53,26 +53,6 @@ def test_with_column_keeps_other_columns(function, options):
     assert got["rest"].to_pylist() == [n % 3 for n in range(N)]
 
 
-@pytest.mark.parametrize(
-    "columns",
-    [
-        [pa.array(["a"]), pa.array(["b"], pa.large_string()), pa.array(["c"], pa.string_view())],
-        [pa.array([[1]]), pa.array([[2]], pa.large_list(pa.int64()))],
-        [pa.array([0], pa.timestamp("us", zone)) for zone in ("UTC", "Europe/Paris")],
-        [pa.array([str(n)]).dictionary_encode() for n in range(40)],
-    ],
-    ids=["texts", "lists", "zones", "categories"],
-)
-def test_kept_columns_have_one_type_although_arrow_files_differ(columns, tmp_path):
-    for n, column in enumerate(columns):
-        table = pa.table({"c": column})
-        with pa.ipc.new_file(tmp_path / f"{n:02}.arrow", table.schema) as file:
-            file.write(table)
-    data = mill.read(tmp_path / "*.arrow")
-    for kept in data.filter(bool), data.with_column("n", len, columns="n BIGINT"):
-        assert kept.to_arrow()["c"].to_pylist() == [column[0].as_py() for column in columns]
-
-
 def test_values_stay_with_their_records_after_failures(tmp_path):
     def text(n):
         if n in (10, 30) and not (tmp_path / str(n)).exists():

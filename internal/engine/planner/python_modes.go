@@ -21,19 +21,13 @@ import (
 // receives whole groups (group_by), one that filters its records, and one that sets a single column.
 
 // preparePythonInput adds the steps that convert the current records to the input that a Python function expects.
-func (b *stageBuilder) preparePythonInput(ctx context.Context, s *pb.Stage, step *workpb.PythonStep) error {
+func (b *stageBuilder) preparePythonInput(ctx context.Context, step *workpb.PythonStep) error {
 	o := step.GetOptions()
 	if err := b.prepareStatefulFunction(ctx, step); err != nil {
 		return err
 	}
 	if !b.lastOutput.hasPerCallSchema {
 		if err := b.convertToRecords(ctx, nil); err != nil {
-			return err
-		}
-	}
-	// These functions pass the input's columns on, and no later step unifies their types.
-	if o.GetFilter() || o.GetColumn() != "" && s.GetColumns() != "" {
-		if err := b.unifySourceArrowTypes(ctx); err != nil {
 			return err
 		}
 	}
@@ -53,18 +47,6 @@ func (b *stageBuilder) preparePythonInput(ctx context.Context, s *pb.Stage, step
 		b.addDecodeStep(b.lastOutput.visibleColumns())
 	}
 	return nil
-}
-
-// unifySourceArrowTypes adds a query that gives each column of the source the same Arrow type in all batches, unless it
-// has that already.
-func (b *stageBuilder) unifySourceArrowTypes(ctx context.Context) error {
-	if !b.lastOutput.isUnreadSource || !b.source.inferred.HasVaryingArrowTypes() || !b.deps.hasSQL() {
-		return nil
-	}
-	if err := b.resolveColumns(ctx); err != nil {
-		return err
-	}
-	return b.addConversionQuery(ctx, b.lastOutput.columns, noQueryTraits)
 }
 
 // visibleColumns returns the columns that `*` stands for; nil if they are unknown.

@@ -257,7 +257,7 @@ func (b *stageBuilder) addPythonFunction(ctx context.Context, s *pb.Stage) error
 	}
 
 	hasState := jobspec.HasKeyedState(step.GetOptions())
-	if err := b.preparePythonInput(ctx, s, step); err != nil {
+	if err := b.preparePythonInput(ctx, step); err != nil {
 		return err
 	}
 	splits := step.GetOptions().GetSplits()

@@ -11,7 +11,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"unique"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/bom"
@@ -49,9 +48,6 @@ type SniffResult struct {
 	FileSchemas []*FileSchema
 	// HasMixedSchemas is true if a column is missing from one of the FileSchemas, or if its type differs between them.
 	HasMixedSchemas bool
-	// HasVaryingArrowTypes is true if a column's Arrow type may depend on which files a batch reads. For example, a
-	// VARCHAR column may be a string in one file and a large_string in another.
-	HasVaryingArrowTypes bool
 	// UnparsableErr is set if one of the files can be read only by a user's program, as is the case for an archive. The
 	// error explains why. It is nil if there is no such file.
 	UnparsableErr error
@@ -175,9 +171,6 @@ type fileTraits struct {
 
 	columnRanges []columnRange // see SniffResult.ColumnMinMax
 	avroSchema   string        // empty for other formats
-
-	arrowTypes    unique.Handle[string] // see recordArrowTypes
-	hasCategories bool                  // a column is dictionary-encoded
 }
 
 // sniffFile reads the first bytes of file i, and records the file's traits.

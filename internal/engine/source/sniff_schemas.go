@@ -8,8 +8,6 @@ import (
 	"fmt"
 	"regexp"
 	"slices"
-	"strings"
-	"unique"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/parquet"
@@ -128,10 +126,6 @@ func (s *sniffer) readFileSchemas() error {
 		}
 	}
 	s.unifySchemas()
-	// A batch takes its Arrow types from its first file, and decodes categories if it has several files.
-	s.HasVaryingArrowTypes = len(s.fragments) > 1 && slices.ContainsFunc(s.fileTraits, func(t fileTraits) bool {
-		return t.hasCategories || t.arrowTypes != s.fileTraits[0].arrowTypes
-	})
 	s.warnIgnoredFeatures()
 	return nil
 }
@@ -486,21 +480,9 @@ func (s *sniffer) readSchemaWithCodec(in File, i int) (*FileSchema, error) {
 
 func (s *sniffer) internArrowSchema(i int, schema *arrow.Schema) *FileSchema {
 	s.fileTraits[i].recordIgnoredFeatures(schema)
-	s.fileTraits[i].recordArrowTypes(schema)
 	s.fileTraits[i].rangeIndex = rangeIndexInSchema(schema)
 	s.fragments[i].LegacyCalendarColumns = findLegacyCalendarFields(schema)
 	return s.internSchema(fmt.Sprint(toDuckDBColumns(schema)), s.newFileSchema(schema, schema, schema.Metadata().Keys()))
-}
-
-// recordArrowTypes records the Arrow types of a file's columns, in a form that doesn't depend on their order.
-func (t *fileTraits) recordArrowTypes(schema *arrow.Schema) {
-	var columns []string
-	for _, f := range schema.Fields() {
-		columns = append(columns, fmt.Sprintf("%q %s", sqlname.FoldCase(f.Name), f.Type))
-		t.hasCategories = t.hasCategories || f.Type.ID() == arrow.DICTIONARY
-	}
-	slices.Sort(columns)
-	t.arrowTypes = unique.Make(strings.Join(columns, ","))
 }
 
 // toDuckDBColumns returns the columns of a schema, with the names and types that DuckDB gives them.

@@ -325,9 +325,6 @@ func (in *Input) cloneSchema() *TableSchema {
 // CheckParsable returns the reason why only a program can read the input, or nil if any step can.
 func (in *Input) CheckParsable() error { return in.sniffResult.UnparsableErr }
 
-// HasVaryingArrowTypes reports whether a column's Arrow type may depend on which files a batch reads.
-func (in *Input) HasVaryingArrowTypes() bool { return in.sniffResult.HasVaryingArrowTypes }
-
 // UnreadableArchive describes the first file that can't be unpacked. It returns nil if there is none.
 func (in *Input) UnreadableArchive() *source.UnsupportedArchive {
 	return in.sniffResult.UnsupportedArchive

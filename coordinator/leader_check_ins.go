@@ -58,13 +58,20 @@ func (s *checkInService) trackPeer(m gossip.Member) {
 	if len(m.GRPCAddresses) == 0 {
 		return
 	}
+	if m.State != gossip.Left {
+		s.expectCheckIns(m.GRPCAddresses[0])
+		return
+	}
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
+	delete(s.latestByStandby, m.GRPCAddresses[0])
+}
 
-	address := m.GRPCAddresses[0]
-	if m.State == gossip.Left {
-		delete(s.latestByStandby, address)
-	} else if _, isKnown := s.latestByStandby[address]; !isKnown {
+// expectCheckIns makes this coordinator, whenever it leads, write heartbeats unless the given one checks in.
+func (s *checkInService) expectCheckIns(address string) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	if _, isKnown := s.latestByStandby[address]; !isKnown {
 		s.latestByStandby[address] = time.Time{}
 	}
 }

@@ -108,6 +108,25 @@ func TestCheckIns_IdlePairHardlyUsesTheStore(t *testing.T) {
 	})
 }
 
+// A cut-off coordinator that nobody has noticed takes over once. The others must then keep writing heartbeats for it.
+func TestCheckIns_UnnoticedCoordinatorIsRemembered(t *testing.T) {
+	withIdlePair(t, func(t *testing.T, p idlePair) {
+		stranger := newTestCoordinator(t, &fakeNetwork{}, durableConfig(p.store, "10.0.0.3:7400"))
+		defer stranger.close()
+		time.Sleep(20 * time.Second)
+		stranger.wantLeaderOfTerm(2)
+
+		stranger.kill()
+		time.Sleep(5 * time.Second)
+		winner := p.leader
+		if !must.Get(winner.client.DescribeCoordinator(winner.ctx)).GetIsLeader() {
+			winner = p.standby
+		}
+		winner.wantLeaderOfTerm(3)
+		winner.wantEntriesPerSecond(2)
+	})
+}
+
 func TestCheckIns_FaultsOfAnIdlePair(t *testing.T) {
 	staysLeader := func(p idlePair) {
 		time.Sleep(time.Minute)

@@ -30,6 +30,7 @@ type electionState struct {
 	failureDetector    election.FailureDetector
 	stopWatchingLeader context.CancelFunc // stops watching the leader; nil while none is watched
 	lastPeerChange     election.CoordinatorPeerChange
+	hasHeardLeader     bool // some leader has answered a check-in of this process
 
 	lastTermAsLeader    consensus.Term // the last term in which this process led
 	highestCampaignTerm consensus.Term // the highest term that this process has tried to take over
@@ -60,6 +61,10 @@ func (loop *eventLoop) handleTermStarted(n consensus.LeaderChanged) error {
 		loop.logger.Info("another coordinator leads", "leader", n.Leader, "term", uint64(n.Term))
 		if s.lastTermAsLeader > 0 || s.lastPeerChange == election.LastPeerLeft { // that coordinator has won against this process
 			s.lastPeerChange = election.PeerDiscovered
+		}
+		// Gossip may never have reported the winner. An old term that is read during the start proves nothing, however.
+		if s.lastTermAsLeader > 0 || s.hasHeardLeader {
+			loop.c.checkIns.expectCheckIns(n.Leader)
 		}
 		loop.startWatchingLeader()
 	// The term was begun at this address, but not by this process, which has been running since before then.
@@ -107,6 +112,7 @@ func (loop *eventLoop) startWatchingLeader() {
 				liveness := loop.standbyReplica.State.LeaderLiveness
 				loop.election.failureDetector.RecordHealthCheck(time.Since(loop.election.latestTermSeenAt), passed, liveness)
 				if lastEntry > 0 {
+					loop.election.hasHeardLeader = true
 					loop.durableLog.HearLeader(lastEntry)
 				}
 				loop.routeCallsAfterHealthCheck(passed)

@@ -103,7 +103,7 @@ func (in *inspectCall) buildOverview() *pb.Overview {
 			partial = append(partial, j)
 		case j.Phase.HasEnded():
 			// Other ended jobs are not shown.
-		case in.ledger.HasLeases(j.ID):
+		case !in.ledger.IsWaiting(j.ID):
 			overview.RunningJobs++
 			if lag, target := in.streamLag(j); target > 0 && lag > target {
 				behind = append(behind, j)
@@ -111,7 +111,7 @@ func (in *inspectCall) buildOverview() *pb.Overview {
 			}
 		default:
 			overview.WaitingJobs++
-			if !j.IsPaused && in.now.Sub(j.SubmittedAt) >= waitingJobDisplayDelay {
+			if !j.IsPaused && in.now.Sub(j.StartsAt()) >= waitingJobDisplayDelay {
 				waiting = append(waiting, j)
 			}
 		}

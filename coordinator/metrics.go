@@ -188,6 +188,7 @@ func (list *metricList) addJobs(m ledger.Metrics) {
 		"refused":    m.SlotTime.Discarded,
 		"idle":       m.SlotTime.Idle,
 		"link":       m.SlotTime.NetworkWait,
+		"loading":    m.SlotTime.Loading,
 	}
 	for use, spent := range slotTimeByUse {
 		list.add("slot_seconds_total", "Slot time, by use.", spent.Seconds(), "use", use)

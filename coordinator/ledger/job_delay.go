@@ -22,9 +22,6 @@ func (s *stage) batchDelay() model.Duration {
 	return s.job.Settings.BatchDelay.AsDuration()
 }
 
-// startsAt returns when the job may list and read its input.
-func (j *job) startsAt() model.Time { return j.SubmittedAt.Add(j.Settings.StartAfter.AsDuration()) }
-
 // delayEndsAt returns when the job's delay allows the next batch that reads the input, or 0 if it always does.
 func (j *job) delayEndsAt() model.Time {
 	if j.Settings.BatchDelay == nil || j.lastInputLeaseAt == 0 {
@@ -43,8 +40,8 @@ func (l *Ledger) checkStartTime(stage *stage) placement.Reason {
 	job := stage.job
 	listsInput := stage.role == rolePlan && !job.PlanOnly
 	switch {
-	case (listsInput || stage.readsSource()) && l.now < job.startsAt():
-		return placement.Reason{Kind: placement.AwaitsStartTime, TimeLeft: job.startsAt().Sub(l.now)}
+	case (listsInput || stage.readsSource()) && l.now < job.StartsAt():
+		return placement.Reason{Kind: placement.AwaitsStartTime, TimeLeft: job.StartsAt().Sub(l.now)}
 	case l.isDelayRunning(stage) && l.hasLeasableBatch(stage):
 		return placement.Reason{Kind: placement.AwaitsDelay, TimeLeft: job.delayEndsAt().Sub(l.now)}
 	}
@@ -60,8 +57,13 @@ func (l *Ledger) beginDelay(job *job) {
 // requeueJobAfterDelay sets a timer for the end of the job's current delay.
 func (l *Ledger) requeueJobAfterDelay(job *job) {
 	if at := job.delayEndsAt(); at > l.now {
-		l.setJobTimer(job, at, l.requeueJob)
+		l.setJobTimer(job, at, l.handleDelayEnded)
 	}
+}
+
+func (l *Ledger) handleDelayEnded(job *job) {
+	l.requeueJob(job)
+	l.notifyJobChanged(job.ID) // unless a worker takes the next batch, the job now counts as waiting
 }
 
 // leasesUsableUnderDelay returns how many leases of a stage its delay can keep busy. That is the duration of a batch

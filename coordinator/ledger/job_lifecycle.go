@@ -48,7 +48,7 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 	l.releaseEndedAndStartNextStages(job)
 
 	if durableJob.Settings.StartAfter.AsDuration() > 0 {
-		l.setJobTimer(job, max(job.startsAt(), l.now), l.failOrRequeueJob)
+		l.setJobTimer(job, max(job.StartsAt(), l.now), l.failOrRequeueJob)
 	}
 	if deadline := durableJob.Settings.Limits.GetDeadline().AsDuration(); deadline > 0 {
 		l.setJobTimer(job, durableJob.RunStartedAt().Add(deadline), l.failOrRequeueJob)

@@ -83,6 +83,8 @@ type job struct {
 	hasSignificantNetworkWait bool // an attempt has waited noticeably for a network link; see recordNetworkWait
 
 	progressAtLastUpdate *placement.ProgressMark // nil unless this leader has updated the job
+	speed                placement.SpeedMeter
+	speedSampledAt       model.Time
 	history              *history.History
 	wantedSlotsSampledAt model.Time // when the job's wanted slots were last sampled for its timeline
 }

@@ -1,7 +1,6 @@
 package ledger
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/placement"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
@@ -32,7 +31,9 @@ func (l *Ledger) handleJobUpdated(e JobUpdated) ResponseCode {
 		stage.initBottleneckMetrics() // so that the advice is about the new limits
 	}
 	job.history.ResetMeanDelay()
-	job.progressAtLastUpdate = placement.MarkProgress(job.Job, l.runningWorkByStage(job, l.now), l.now)
+	view, running := l.buildProgressView(job.Job, l.now)
+	job.progressAtLastUpdate = view.MarkProgress(running)
+	job.speed.Reset(job.progressAtLastUpdate)
 
 	l.requeueJobAfterDelay(job)
 	l.requeueJob(job)

@@ -38,6 +38,7 @@ func (l *Ledger) recordPauseIfLate(at model.Time) {
 	kept := l.pauses[max(len(l.pauses)+1-maxRememberedPauses, 0):]
 	l.pauses = append(kept, leaderPause{endedAt: at, length: at.Sub(l.now)})
 	l.setTimer(at, func() { l.watchForPauses(at) })
+	l.recordLeaderFreeze(at.Sub(l.now))
 }
 
 // watchForPauses requests frequent steps for one lease duration after a pause, or until the next pause takes over.

@@ -30,10 +30,12 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 	stage := job.openStageAt(done.Stage)
 
 	slotTime := outcome.Elapsed.AsDuration()
-	networkSlotTime := networkWaitTime(outcome.NetworkWait)
+	loadingSlotTime := outcome.LoadTime.AsDuration()
+	networkSlotTime := min(networkWaitTime(outcome.NetworkWait), slotTime-loadingSlotTime) // the wait may overlap the loading
 	if lease != nil {
 		l.endLease(lease, endReported, "")
 		slotTime = lease.slotTime(slotTime)
+		loadingSlotTime = lease.slotTime(loadingSlotTime)
 		networkSlotTime = lease.slotTime(networkSlotTime)
 		if lease.passesSlotsToStreamDriver() {
 			l.claimFreedSlots(lease)
@@ -84,7 +86,8 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 	case model.KindDeadLetter:
 		job.unloggedSlotTime.Bisected += slotTime
 	default:
-		job.unloggedSlotTime.Useful += slotTime - networkSlotTime
+		job.unloggedSlotTime.Useful += slotTime - loadingSlotTime - networkSlotTime
+		job.unloggedSlotTime.Loading += loadingSlotTime
 		job.unloggedSlotTime.NetworkWait += networkSlotTime
 		l.recordSuccessfulAttempt(stage, lease, worker, outcome)
 	}
@@ -184,6 +187,7 @@ func (l *Ledger) logRangeDoneAndAdvanceJob(stage *stage, worker *workers.Worker,
 
 	l.spillDeadLetters(job)
 	l.advanceJob(job, stage, outcome)
+	l.sampleSpeed(stage)
 }
 
 // mayCompleteWithRange reports whether finishing the given range could complete the stage.

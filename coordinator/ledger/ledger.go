@@ -190,7 +190,7 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 	}
 
 	// Record this fact only after the existing jobs are started, so that their leases don't depend on it.
-	l.logFact(&facts.TermBegan{Term: uint64(term), JobIdSalt: cfg.JobIDSalt})
+	l.logFact(&facts.TermBegan{Term: uint64(term), JobIdSalt: cfg.JobIDSalt, At: int64(at)})
 
 	// Clean up what can't have survived the previous leader.
 	l.closeReadersFromPreviousTerm()

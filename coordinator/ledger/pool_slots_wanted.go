@@ -130,7 +130,7 @@ func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeas
 
 // isOnHold reports whether no batch of a job may start, however many workers there are.
 func (l *Ledger) isOnHold(job *job, at model.Time) bool {
-	return job.AwaitsUploads || job.IsPaused || l.livePreviousIncrementalRun(job) != nil || at < job.startsAt()
+	return job.AwaitsUploads || job.IsPaused || l.livePreviousIncrementalRun(job) != nil || at < job.StartsAt()
 }
 
 // countLeasableNewBatches returns how many new batches could be cut and leased now. It stops counting at the given

@@ -238,6 +238,10 @@ func (h *harness) runLine(line string) []string {
 		}
 		h.output = append(h.output, fmt.Sprintf("%d%% done, %d of %d %ss, %s left, batches of %.0f in %v", 100*s.WorkDone/s.WorkTotal,
 			s.Items.Done, s.Items.Total, s.Items.Unit, left, s.MeanBatchRecords, s.MeanBatchTime))
+	case "speed":
+		v, _ := h.ledger.JobView(h.parseJobID(a), h.now)
+		h.output = append(h.output, fmt.Sprintf("%.1f a second, waiting: %t, %v useful, %v loading",
+			v.Stats.Items.PerSecond, v.Stats.IsWaiting, v.Stats.SlotTime.Useful, v.Stats.SlotTime.Loading))
 	case "remaining":
 		v, _ := h.ledger.JobView(h.parseJobID(a), h.now)
 		h.output = append(h.output, v.Stats.TimeLeft.String())

@@ -180,7 +180,7 @@ func (l *Ledger) saveStageBottlenecks(stage *stage) {
 // slowReasons returns why a job is or was slower than it could be.
 func (l *Ledger) slowReasons(view *placement.JobView, at model.Time) []*pb.SlowReason {
 	findings := l.bottlenecksByJob[view.ID]
-	elapsed := view.Stats.Elapsed - view.Stats.PausedTime
+	elapsed := view.Stats.WorkingTime
 	switch job := l.liveJobs[view.ID]; {
 	case job == nil: // an ended job has only its saved findings
 	case job.oldestOpenStage().role == roleStream: // for a stream, only the current state matters, not its history

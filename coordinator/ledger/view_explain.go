@@ -12,6 +12,14 @@ import (
 // This file explains to a user why a job's batches are not running. It picks the stage that best represents the job,
 // and applies the same checks to it as granting a lease does, so that the explanation matches the scheduler's decision.
 
+// IsWaiting reports whether a live job has no lease. A job whose next batch is merely not due yet is not waiting, but
+// working at the pace that its user has chosen.
+func (l *Ledger) IsWaiting(id model.JobID) bool {
+	job := l.liveJobs[id]
+	awaitsDelay := func(stage *stage) bool { return l.checkStartTime(stage).Kind == placement.AwaitsDelay }
+	return job != nil && job.leaseCount == 0 && (job.IsPaused || !slices.ContainsFunc(job.openStages, awaitsDelay))
+}
+
 // WaitReasons returns why a job's batches are waiting, the most immediate reason first. The list is
 // empty if the job has ended or no batch waits.
 func (l *Ledger) WaitReasons(id model.JobID) (reasons []placement.Reason) {

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -26,8 +25,8 @@ func (l *Ledger) JobView(id model.JobID, at model.Time) (placement.JobView, bool
 // buildJobView combines a job's durable state with, if the job is live, what the scheduler has in memory.
 func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.JobView {
 	job := l.liveJobs[durableJob.ID]
-	running := l.runningWorkByStage(job, at)
-	view := placement.JobView{Job: durableJob, Stats: placement.ComputeJobStats(durableJob, running, at), ClockSkew: l.state.ClockSkew}
+	view, running := l.buildProgressView(durableJob, at)
+	view.ClockSkew = l.state.ClockSkew
 	view.Stats.SpansFailover = durableJob.SpansTerms && !l.cfg.InProcessWorker // a local run resumes, but never fails over
 	view.UserChosenKey = l.state.UserChosenKey(durableJob)
 	if durableJob.Phase.HasEnded() {
@@ -38,15 +37,13 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 		view.Stats.MeanDelay, view.Stats.HasMeanDelay = h.MeanDelay()
 	}
 
-	var layout *batching.Layout // of stage 1, the first after planning
-	if job != nil && job.openStageAt(1) != nil {
-		layout = job.openStageAt(1).layout
-	}
-	view.Stats.Items = view.CountItemProgress(layout, running)
 	if job == nil {
+		view.Stats.MeasureSpeed(placement.SpeedMeter{})
 		return view
 	}
 
+	view.Stats.IsWaiting = l.IsWaiting(job.ID)
+	addSpeedToView(&view, job)
 	view.Stats.ActiveLeases = int64(job.leaseCount)
 	view.Stats.DiscardedAttempts = job.refusedOutcomes
 	view.Stats.SlotTime.Add(job.unloggedSlotTime)

@@ -100,9 +100,3 @@ func (l *Ledger) LookupStreamLease(worker model.WorkerID, fence model.Fence) (jo
 	}
 	return lease.batch.stage.job.ID, lease.kind, true
 }
-
-// HasLeases reports whether any batch of a job is leased to a worker.
-func (l *Ledger) HasLeases(id model.JobID) bool {
-	job := l.liveJobs[id]
-	return job != nil && job.leaseCount > 0
-}

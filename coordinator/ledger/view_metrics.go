@@ -93,7 +93,7 @@ func (l *Ledger) StreamMetrics(at model.Time) (list []StreamMetrics) {
 			continue
 		}
 
-		counters := placement.ComputeJobStats(job, nil, at).Counters
+		counters := placement.ComputeJobStats(job, nil, state.Outages{}, at).Counters
 		metrics := StreamMetrics{
 			Job:         job.ID,
 			HasFailed:   failed,

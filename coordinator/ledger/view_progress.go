@@ -125,7 +125,8 @@ func (l *Ledger) recordStreamStatus(stage *stage, status *pb.StreamStatus, batch
 
 	status.LateRecords += stage.durable.Counters.GetCustom()["late"]
 	status.BadRecords += stage.durable.Counters.GetRecordsSkipped()
-	if len(status.Notes) > 0 && !note.Contains(stage.streamStatus.GetNotes(), status.Notes[len(status.Notes)-1]) {
+	hasNewNote := len(status.Notes) > 0 && !note.Contains(stage.streamStatus.GetNotes(), status.Notes[len(status.Notes)-1])
+	if hasNewNote || status.RecordsPerSecond != stage.streamStatus.GetRecordsPerSecond() {
 		l.notifyJobChanged(stage.job.ID)
 	}
 	if status.Checkpoint == nil {

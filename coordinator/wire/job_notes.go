@@ -93,11 +93,17 @@ func buildDelayWarnings(j *state.Job) []*pb.Note {
 	readsOneWholeFile := model.IsScanStage(plan) && len(fragments) == 1 && (fragments[0].GetWhole() || plan.GetCut().GetWholeFiles())
 	hasRunOneBatch := stage.IsComplete() && stage.CumulativeTotals().BatchCount == 1
 	mayStopEarly := plan.GetCalls().GetMayStop()
-	if !hasRunOneBatch && (mayStopEarly || !readsOneWholeFile && !model.HasIndivisibleBatches(plan)) {
-		return nil
+	if hasRunOneBatch || !mayStopEarly && (readsOneWholeFile || model.HasIndivisibleBatches(plan)) {
+		reason := cmp.Or(strings.TrimPrefix(plan.GetReason(), protocol.SingleBatchReasonPrefix), "set a smaller --batch")
+		return []*pb.Note{note.DelayWithOneBatch.New("reason", reason)}
 	}
-	reason := cmp.Or(strings.TrimPrefix(plan.GetReason(), protocol.SingleBatchReasonPrefix), "set a smaller --batch")
-	return []*pb.Note{note.DelayWithOneBatch.New("reason", reason)}
+
+	// Batches of calls grow by themselves, so the calls start in bursts.
+	isOneItemEach := plan.GetByItem() || plan.GetCalls().GetOneCall() || plan.GetCut().GetMaxFiles() > 0
+	if plan.GetCalls() != nil && !plan.GetCut().GetRule().IsFixed() && !isOneItemEach {
+		return []*pb.Note{note.DelayBetweenBatches.New()}
+	}
+	return nil
 }
 
 // buildRetryWarnings returns a warning about retrying an ended job. It returns nil if a retry would simply run the

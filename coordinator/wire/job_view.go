@@ -128,7 +128,9 @@ func jobStatsToProto(job placement.JobView) *pb.JobStats {
 		Merges:         s.FinishedMerges,
 		Status:         s.StreamStatusText,
 		Stream:         s.StreamStatus,
-		Items:          &pb.Items{Unit: s.Items.Unit, Done: s.Items.Done, Total: s.Items.Total},
+		Items:          &pb.Items{Unit: s.Items.Unit, Done: s.Items.Done, Total: s.Items.Total, PerSecond: s.Items.PerSecond},
+		BytesPerSecond: s.BytesPerSecond,
+		Waiting:        s.IsWaiting,
 		Slow:           RunningBatchesToProto(job.Plan, job.SlowLeases),
 		Reasons:        job.SlownessReasons,
 		Programs:       job.RunningPrograms,
@@ -143,7 +145,10 @@ func jobStatsToProto(job placement.JobView) *pb.JobStats {
 	if s.HasMeanDelay {
 		stats.DelayTime = durationpb.New(s.MeanDelay)
 	}
-	if s.TimeLeft >= 0 && !job.Phase.HasEnded() {
+	// While a batch hangs, the estimate only grows.
+	isStraggler := func(r *pb.SlowReason) bool { return r.Kind == "straggler" }
+	seemsToHang := len(job.SlowLeases) > 0 && slices.ContainsFunc(job.SlownessReasons, isStraggler)
+	if s.TimeLeft >= 0 && !job.Phase.HasEnded() && !seemsToHang {
 		stats.Remaining = durationpb.New(s.TimeLeft)
 	}
 	return stats

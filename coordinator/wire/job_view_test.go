@@ -57,6 +57,21 @@ func TestExplain_RunningBatchesUsePlanStageLabels(t *testing.T) {
 	}
 }
 
+func TestJobStats_OmitTimeLeftWhileBatchHangs(t *testing.T) {
+	job := placement.JobView{
+		Job:             &state.Job{Phase: state.PhaseRunning, Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{}}}},
+		Stats:           placement.JobStats{TimeLeft: time.Minute},
+		SlownessReasons: []*pb.SlowReason{{Kind: "straggler"}},
+	}
+	if jobStatsToProto(job).GetRemaining() == nil {
+		t.Error("the time left is missing, although the slow batch has finished")
+	}
+	job.SlowLeases = []placement.LeaseView{{Range: model.Range{Stage: 1}}}
+	if left := jobStatsToProto(job).GetRemaining(); left != nil {
+		t.Errorf("the time left is %v", left)
+	}
+}
+
 func TestRoundToTwoDigits(t *testing.T) {
 	for d, want := range map[time.Duration]string{
 		361366500: "360ms", 94361366: "94ms", 1261366500: "1.3s", 7: "7ns", 250100: "250µs", 0: "0s",

@@ -44,6 +44,8 @@ func sanitizeStreamStatus(s *pb.StreamStatus) *pb.StreamStatus {
 		WantedDelay:   clampDuration(s.WantedDelay, math.MaxInt64),
 		BadRecords:    clampMetric(s.BadRecords),
 		Notes:         protocol.TruncateNotes(s.Notes, maxStreamNotes),
+
+		RecordsPerSecond: clampFloat(s.RecordsPerSecond, maxMetricValue),
 	}
 
 	if c := s.SlotChange; c != nil {
@@ -93,7 +95,7 @@ func validTimestampOrNil(t *timestamppb.Timestamp) *timestamppb.Timestamp {
 func clampMetric(n int64) int64 { return min(max(n, 0), maxMetricValue) }
 
 // clampFloat keeps a number between 0 and a limit. NaN becomes 0.
-func clampFloat(x, limit float32) float32 {
+func clampFloat[F float32 | float64](x, limit F) F {
 	if x > 0 {
 		return min(x, limit)
 	}

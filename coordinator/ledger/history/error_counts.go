@@ -29,6 +29,7 @@ type errorCount struct {
 	message                 string // the latest message of the group
 	failures                int64  // failed attempts and calls
 	badRecords              int64
+	failedRecords           int64      // the bad records on which a step has failed, as opposed to the unreadable ones
 	evictedEntryOccurrences int64      // the occurrencesUpperBound of the entry that this one has replaced
 	lastSeenAt              model.Time // when the error last occurred; 0 if unknown
 }
@@ -107,10 +108,21 @@ func failureReasons(f *pb.Failure) (reasons []string) {
 
 // addBadRecords adds bad records to the error counts. Workers report reasons only for the first few bad records, so
 // addBadRecords divides the total evenly among the reported reasons.
-func (list *errorCounts) addBadRecords(records int64, reasons []string, now model.Time) {
+func (list *errorCounts) addBadRecords(records int64, reports []*pb.Failure, madeStageFail bool, now model.Time) {
+	var reasons []string
+	hasFailed := madeStageFail
+	for _, f := range reports {
+		reasons = append(reasons, failureReasons(f)...)
+		hasFailed = hasFailed || slices.ContainsFunc(f.GetBadRecords(), (*pb.BadRecord).GetFailedInvocation)
+	}
+
 	for i, reason := range reasons {
 		if share := records / int64(len(reasons)-i); share > 0 {
-			list.trackError(reason, now).badRecords += share
+			e := list.trackError(reason, now)
+			e.badRecords += share
+			if hasFailed {
+				e.failedRecords += share
+			}
 			records -= share
 		}
 	}
@@ -127,17 +139,9 @@ func countBadRecords(j *state.Job) (all, stageFailing int64) {
 
 // loadFromState initializes the error counts from the bad records in a job's durable state.
 func (list *errorCounts) loadFromState(j *state.Job) {
-	add := func(records int64, reports []*pb.Failure) {
-		var reasons []string
-		for _, f := range reports {
-			reasons = append(reasons, failureReasons(f)...)
-		}
-		list.addBadRecords(records, reasons, j.EndedAt)
-	}
-
 	all, stageFailing := countBadRecords(j)
-	add(all-stageFailing, j.UnreadableRecordReports)
-	add(stageFailing, j.FailedRecordReports)
+	list.addBadRecords(all-stageFailing, j.UnreadableRecordReports, false /* madeStageFail */, j.EndedAt)
+	list.addBadRecords(stageFailing, j.FailedRecordReports, true /* madeStageFail */, j.EndedAt)
 }
 
 // mostFrequent returns the errors to show, the most frequent first.
@@ -146,7 +150,8 @@ func (list *errorCounts) mostFrequent(skew time.Duration) (shown []*pb.ErrorCoun
 	sorted := slices.SortedStableFunc(slices.Values(*list), byFrequency)
 
 	for _, e := range sorted[:min(len(sorted), maxShownErrors)] {
-		msg := &pb.ErrorCount{Message: e.message, Failures: e.failures, BadRecords: e.badRecords}
+		// Each failed record has failed at least once, even if that was under an earlier leader.
+		msg := &pb.ErrorCount{Message: e.message, Failures: max(e.failures, e.failedRecords), BadRecords: e.badRecords}
 		if e.lastSeenAt > 0 {
 			msg.Newest = wallClockTimestamp(e.lastSeenAt, skew)
 		}

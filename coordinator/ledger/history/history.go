@@ -20,6 +20,9 @@ import (
 
 // History is the history of one job under one leader. The times passed to its methods must not decrease.
 type History struct {
+	// LeaderFreezes has the periods in which the leader's process was frozen while the job was live.
+	LeaderFreezes state.Outages
+
 	job           *state.Job
 	liveTimeline  timeline
 	stages        []stageHistory // by stage index, up to the last stage that has begun
@@ -135,7 +138,7 @@ func (h *History) EndAttempt(a *Attempt, outcome pb.SpanOutcome, now model.Time)
 // RecordBatchDone records the outcome of a batch that the ledger has accepted.
 func (h *History) RecordBatchDone(o *workpb.Outcome, worker model.WorkerID, now model.Time) {
 	if bad := o.Counters.GetRecordsSkipped(); bad > 0 {
-		h.errors.addBadRecords(bad, failureReasons(o.Failure), now)
+		h.errors.addBadRecords(bad, []*pb.Failure{o.Failure}, o.Kind == model.KindDeadLetter, now)
 	}
 
 	if o.Kind == model.KindDeadLetter {

@@ -115,6 +115,10 @@ func (h *History) itemsCausingJobFailure() (items []item) {
 	if r.Stage == 0 || r.Stage >= len(h.job.Stages) {
 		return nil
 	}
+	// If the job has failed because of its dead letters, the failure names one as an example, which is listed already.
+	if stage := h.job.Stages[r.Stage]; stage.Counters.GetRecordsSkipped() > 0 && stage.DoneRanges.Overlaps(r.From, r.To) {
+		return nil
+	}
 
 	earlier := h.stageHistoryOrDefault(r.Stage).earlierAttempts.summaryForRange(r)
 	badRecords := failure.Detail.GetBadRecords()

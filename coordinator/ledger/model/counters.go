@@ -68,7 +68,7 @@ func AddCustomCounters(sum *pb.Counters, custom map[string]int64) {
 }
 
 // SlotTime is a pb.SlotTime as a plain Go value, which is easier to add up.
-type SlotTime struct{ Useful, Retried, Bisected, Speculated, Discarded, Idle, NetworkWait Duration }
+type SlotTime struct{ Useful, Retried, Bisected, Speculated, Discarded, Idle, NetworkWait, Loading Duration }
 
 // SlotTimeFromProto converts a message to a SlotTime. It returns the zero value for nil.
 func SlotTimeFromProto(m *pb.SlotTime) SlotTime {
@@ -83,6 +83,7 @@ func SlotTimeFromProto(m *pb.SlotTime) SlotTime {
 		Discarded:   m.Refused.AsDuration(),
 		Idle:        m.Idle.AsDuration(),
 		NetworkWait: m.Link.AsDuration(),
+		Loading:     m.Loading.AsDuration(),
 	}
 }
 
@@ -96,6 +97,7 @@ func (t SlotTime) Proto() *pb.SlotTime {
 		Refused:    durationpb.New(t.Discarded),
 		Idle:       durationpb.New(t.Idle),
 		Link:       DurationOrNil(t.NetworkWait),
+		Loading:    DurationOrNil(t.Loading),
 	}
 }
 
@@ -108,4 +110,5 @@ func (t *SlotTime) Add(o SlotTime) {
 	t.Discarded += o.Discarded
 	t.Idle += o.Idle
 	t.NetworkWait += o.NetworkWait
+	t.Loading += o.Loading
 }

@@ -14,6 +14,9 @@ import (
 type ItemProgress struct {
 	Unit        string
 	Done, Total int64
+	PerSecond   float64 // see MeasureSpeed
+
+	stage int // the stage whose records are counted; 0 for the job's input
 }
 
 // CountItemProgress returns the job's progress in files, invocations or records. It counts the job's input until a later
@@ -27,7 +30,7 @@ func (v *JobView) CountItemProgress(layout *batching.Layout, running map[int]Run
 		if !callsOnUpstreamOutput(v.Job, n) || !hasBegun || stage.InputStillGrowing {
 			continue
 		}
-		items := ItemProgress{Unit: protocol.UnitRecord, Done: stage.Counters.GetRecordsIn() + running[n].Records}
+		items := ItemProgress{Unit: protocol.UnitRecord, Done: stage.Counters.GetRecordsIn() + running[n].Records, stage: n}
 		if stage.IsComplete() {
 			items.Total = items.Done
 		} else if stage.PositionCount > 1 && !model.ReadsShufflePartitions(v.StagePlan(n)) {

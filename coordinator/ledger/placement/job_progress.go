@@ -143,15 +143,18 @@ func (s *JobStats) estimateTimeLeft(j *state.Job, workLeft float64, estimates []
 
 // ProgressMark is how far a job had come at some moment.
 type ProgressMark struct {
-	runTime         model.Duration
+	workingTime     model.Duration
+	delayedBatches  int64
+	items           ItemProgress
+	bytes           int64
 	fractionByStage []float64 // the fraction of each stage that was done
 }
 
 // MarkProgress returns how far a job has come.
-func MarkProgress(j *state.Job, running map[int]RunningWork, now model.Time) *ProgressMark {
-	s := ComputeJobStats(j, running, now)
-	mark := &ProgressMark{runTime: s.Elapsed - s.PausedTime}
-	for _, e := range estimateStages(j, running) {
+func (v *JobView) MarkProgress(running map[int]RunningWork) *ProgressMark {
+	s := &v.Stats
+	mark := &ProgressMark{workingTime: s.WorkingTime, delayedBatches: s.delayedBatches, items: s.Items, bytes: s.Counters.BytesIn}
+	for _, e := range estimateStages(v.Job, running) {
 		mark.fractionByStage = append(mark.fractionByStage, e.fractionDone)
 	}
 	return mark
@@ -176,7 +179,7 @@ func (s *JobStats) EstimateTimeLeftSince(mark *ProgressMark, j *state.Job, runni
 	}
 	s.TimeLeft = unknownTimeLeft
 	if gained > 0 {
-		s.TimeLeft = scaleDuration(s.Elapsed-s.PausedTime-mark.runTime, left/gained)
+		s.TimeLeft = scaleDuration(s.pacedTimeSince(mark), left/gained)
 	}
 }
 

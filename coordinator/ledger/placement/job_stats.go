@@ -36,10 +36,15 @@ type JobStats struct {
 	// Elapsed is the time from the job's submission to its end, or to now. It excludes any time in which the job
 	// had ended and was waiting for a retry.
 	Elapsed model.Duration
-	// PausedTime is the part of Elapsed in which the job was paused.
-	PausedTime model.Duration
+	// WorkingTime is the part of Elapsed in which the job could work. It excludes pauses, the wait for the job's start
+	// time, and time without a coordinator.
+	WorkingTime model.Duration
+	// BytesPerSecond is the speed at which the job reads its input; see MeasureSpeed.
+	BytesPerSecond float64
+	// IsWaiting means that a live job has no lease, and is not merely between two batches that its delay spaces out.
+	IsWaiting bool
 	// TimeLeft is the estimated time until the job ends, or negative if that is unknown. The estimate uses the
-	// job's speed so far, and ignores pauses.
+	// job's speed during its WorkingTime.
 	TimeLeft model.Duration
 	// StreamStatusText is the status text that a stream's worker has reported.
 	StreamStatusText string
@@ -51,26 +56,33 @@ type JobStats struct {
 	RetriedBatchError string
 	// SpansFailover means that the job ran during a failover, so its retries and repeated records are lower bounds.
 	SpansFailover bool
+
+	// batchDelay is a live job's delay, and delayedBatches counts the finished batches to which that applies.
+	batchDelay     model.Duration
+	delayedBatches int64
 }
 
 // unknownTimeLeft is the value of JobStats.TimeLeft if there is no estimate.
 const unknownTimeLeft model.Duration = -1
 
 // ComputeJobStats counts what a job has done until now, according to its durable state and the work of its running
-// batches, which is indexed by stage.
-func ComputeJobStats(j *state.Job, running map[int]RunningWork, now model.Time) JobStats {
+// batches, which is indexed by stage. The argument freezes has the outages that the durable state lacks.
+func ComputeJobStats(j *state.Job, running map[int]RunningWork, freezes state.Outages, now model.Time) JobStats {
 	if j.Phase.HasEnded() {
 		now = j.EndedAt
 	}
 	s := JobStats{
-		Counters:   &pb.Counters{},
-		SlotTime:   j.SlotTime,
-		Elapsed:    now.Sub(j.SubmittedAt) - j.TimeAwaitingRetry,
-		PausedTime: j.PauseClock.TotalUntil(now),
-		TimeLeft:   unknownTimeLeft,
+		Counters: &pb.Counters{},
+		SlotTime: j.SlotTime,
+		Elapsed:  now.Sub(j.SubmittedAt) - j.TimeAwaitingRetry,
+		TimeLeft: unknownTimeLeft,
 	}
+	s.WorkingTime = max(s.Elapsed-idleTime(j, freezes, now), 0)
 	if j.Plan == nil {
 		return s
+	}
+	if !j.Phase.HasEnded() {
+		s.batchDelay = j.Settings.GetBatchDelay().AsDuration()
 	}
 
 	stages := j.Stages[1:] // stage 0 plans the job
@@ -78,6 +90,9 @@ func ComputeJobStats(j *state.Job, running map[int]RunningWork, now model.Time) 
 		totals := stage.CumulativeTotals()
 		if !j.Plan.Stages[i].Commits {
 			s.FinishedBatches += totals.BatchCount
+		}
+		if s.batchDelay > 0 && model.ReadsJobInput(j.Plan, j.Plan.Stages[i]) {
+			s.delayedBatches += totals.BatchCount
 		}
 		s.FinishedMerges += totals.MergeCount
 		s.Counters.RecordsSkipped += totals.Counters.GetRecordsSkipped()
@@ -112,6 +127,16 @@ func ComputeJobStats(j *state.Job, running map[int]RunningWork, now model.Time) 
 	return s
 }
 
+// idleTime returns for how long a job could not work, because of its user's wish or for lack of a coordinator.
+func idleTime(j *state.Job, freezes state.Outages, now model.Time) model.Duration {
+	var batchTime model.Duration // the mean time of a batch in the slowest stage
+	for _, stage := range j.Stages {
+		batchTime = max(batchTime, stage.TotalBatchTime/model.Duration(max(stage.BatchCount, 1)))
+	}
+	beforeStart := min(j.StartsAt(), now).Sub(j.SubmittedAt)
+	return beforeStart + j.PauseClock.TotalUntil(now) + j.Outages.IdleTime(batchTime) + freezes.IdleTime(batchTime)
+}
+
 // SetStreamBatches replaces the statistics of a stream's batches with those that its driver has reported, if any.
 func (s *JobStats) SetStreamBatches(batches *workpb.StreamBatches) {
 	s.MeanBatchRecords = float64(batches.GetRecords())
@@ -132,7 +157,7 @@ func outputStage(j *state.Job, stages []*state.Stage) *state.Stage {
 // ExtrapolateRunTime estimates how long further work will take. The argument is the amount of that work, as a multiple
 // of the work done so far.
 func (s *JobStats) ExtrapolateRunTime(multiple float64) model.Duration {
-	return scaleDuration(s.Elapsed-s.PausedTime, multiple)
+	return scaleDuration(s.pacedTimeSince(&ProgressMark{}), multiple)
 }
 
 // scaleDuration multiplies a duration, and keeps the result from becoming negative or overflowing.

@@ -40,7 +40,7 @@ func (s *State) JobChangedBy(f Fact) model.JobID {
 func (s *State) applyFact(f Fact) error {
 	switch f := f.(type) {
 	case *facts.TermBegan:
-		return s.applyTermBegan(model.Term(f.Term), f.JobIdSalt)
+		return s.applyTermBegan(model.Term(f.Term), f.JobIdSalt, model.Time(f.At))
 	case *facts.WorkerJoined:
 		s.KnownWorkers = insertSorted(s.KnownWorkers, model.WorkerID(f.Worker))
 		s.setCertificate(model.WorkerID(f.Worker), f.CertificateName)
@@ -74,7 +74,7 @@ func (s *State) applyFact(f Fact) error {
 	return nil
 }
 
-func (s *State) applyTermBegan(term model.Term, jobIDSalt uint32) error {
+func (s *State) applyTermBegan(term model.Term, jobIDSalt uint32, at model.Time) error {
 	if last := s.CurrentTerm(); term <= last {
 		return fmt.Errorf("term %d begins after term %d", term, last)
 	}
@@ -93,6 +93,7 @@ func (s *State) applyTermBegan(term model.Term, jobIDSalt uint32) error {
 	for _, job := range s.Jobs {
 		if !job.Phase.HasEnded() {
 			job.SpansTerms = true
+			job.recordOutageUntil(at)
 		}
 	}
 	return nil

@@ -60,6 +60,10 @@ type Job struct {
 	TimeAwaitingRetry model.Duration
 	// PauseClock is the time that the job has spent paused.
 	PauseClock PauseClock
+	// LastActiveAt is when the job last finished a batch, was resumed or got a new leader. Outages has the periods
+	// between such a time and the start of the next term.
+	LastActiveAt model.Time
+	Outages      Outages
 	// FactCountAtLastReset is the number of facts in the log at the job's latest retry, restart or new round. Leases
 	// with fewer required facts are void.
 	FactCountAtLastReset uint64

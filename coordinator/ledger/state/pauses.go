@@ -30,6 +30,7 @@ func (job *Job) setPaused(paused bool, at model.Time) {
 	switch {
 	case !paused:
 		job.PauseClock = PauseClock{EndedPausesTotal: job.PauseClock.TotalUntil(at)}
+		job.LastActiveAt = at
 	case !job.IsPaused:
 		job.PauseClock.PausedAt = at
 	}

@@ -113,6 +113,7 @@ func (job *Job) recordDoneRangeTotals(stage *Stage, r model.Range, f *facts.Rang
 	stage.BadRecordsExemptFromLimit += f.LateDeadLetters
 	stage.Counters = model.AddCounters(stage.Counters, f.Counters)
 	job.PauseClock.advancePauseStartTo(model.Time(f.At))
+	job.LastActiveAt = model.Time(f.At)
 	stage.BatchCount++
 	if f.Kind != model.KindDeadLetter {
 		stage.SuccessCount++

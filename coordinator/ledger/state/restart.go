@@ -49,8 +49,9 @@ func (job *Job) applyJobRestarted(f *facts.JobRestarted, requiredFacts uint64) e
 	// All work so far was in vain.
 	slotTime := job.SlotTime
 	slotTime.Add(model.SlotTimeFromProto(f.SlotTime))
-	slotTime.Discarded += slotTime.Useful + slotTime.NetworkWait
+	slotTime.Discarded += slotTime.Useful + slotTime.NetworkWait + slotTime.Loading
 	slotTime.Useful = 0
+	slotTime.Loading = 0
 	slotTime.NetworkWait = 0
 
 	*job = Job{
@@ -70,6 +71,8 @@ func (job *Job) applyJobRestarted(f *facts.JobRestarted, requiredFacts uint64) e
 		LastRetriedAt:              job.LastRetriedAt,
 		TimeAwaitingRetry:          job.TimeAwaitingRetry,
 		PauseClock:                 job.PauseClock,
+		LastActiveAt:               job.LastActiveAt,
+		Outages:                    job.Outages,
 		RetryFromScratchCount:      job.RetryFromScratchCount,
 		RetriedAttempts:            job.RetriedAttempts,
 		RetriedAttemptsAtJobRetry:  job.RetriedAttempts,

@@ -130,6 +130,8 @@ func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
 		ShuffleLossRestarts:        m.ShuffleLossRestarts,
 		PinnedTableSnapshots:       m.PinnedTableSnapshots,
 		SpansTerms:                 m.SpansTerms,
+		LastActiveAt:               model.Time(m.LastActiveAt),
+		Outages:                    Outages{Time: model.Duration(m.OutageTime), Count: m.OutageCount},
 		IsResumable:                m.IsResumable,
 		LastBatchNumber:            m.LastBatchNumber,
 		RetriedAttemptsAtJobRetry:  m.RetriedAttemptsAtJobRetry,

@@ -321,7 +321,7 @@ func (a *app) reportError(err error) int {
 	case errors.As(exitErr.err, &faults):
 		a.printJobFileErrors(faults)
 	default:
-		fmt.Fprintln(a.stderr, protocol.FatalErrorPrefix+view.SanitizeLines(exitErr.err.Error()))
+		fmt.Fprintln(a.stderr, protocol.FatalErrorPrefix+view.SanitizeError(exitErr.err.Error()))
 	}
 	return exitErr.status
 }

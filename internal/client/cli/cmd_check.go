@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
+	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
@@ -86,7 +87,7 @@ func (a *app) printJobFileErrors(faults jobspec.Faults) {
 			if fault.File == "" {
 				fmt.Fprint(a.stderr, "millrace: ")
 			}
-			fmt.Fprintln(a.stderr, fault)
+			fmt.Fprintln(a.stderr, view.SanitizeError(fmt.Sprint(fault)))
 		}
 		return
 	}

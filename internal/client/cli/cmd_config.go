@@ -177,7 +177,7 @@ func (a *app) printAllSettings(all []configurableCommand) error {
 // warnings and returns err, so that callers can pass on the results of effectiveSettings.
 func (a *app) printSettings(list []settingJSON, err error) error {
 	for _, warning := range a.unknownEnvVarWarnings() {
-		fmt.Fprintf(a.stderr, "millrace: %s\n", warning)
+		fmt.Fprintf(a.stderr, "millrace: %s\n", view.SanitizeError(warning))
 	}
 
 	switch {

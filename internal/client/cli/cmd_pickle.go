@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 )
 
@@ -25,7 +26,7 @@ func (a *app) pickleCommand() *cobra.Command {
 				if err != nil {
 					return err
 				}
-				printNote := func(n *pb.Note) { fmt.Fprintln(a.stderr, "millrace:", n.GetText()) }
+				printNote := func(n *pb.Note) { fmt.Fprintln(a.stderr, "millrace:", view.SanitizeNote(n.GetText())) }
 				return python.ConvertPicklesToArrow(cmd.Context(), pickles, a.stdout, printNote)
 			}
 

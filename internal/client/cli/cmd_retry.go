@@ -297,7 +297,7 @@ func (a *app) checkDefinitionUnchanged(h *journalpb.Header) error {
 		if !jobflags.IsJobFile(before.Path) {
 			return usageErrorf("%s has changed since job %s began, but a retry can't change the query: undo the change, or start a new job", path, id)
 		}
-		fmt.Fprintf(a.stderr, "millrace: %s has changed, but job %s continues as it was: give new limits as flags; other changes need a new job\n", path, id)
+		fmt.Fprintf(a.stderr, "millrace: %s has changed, but job %s continues as it was: give new limits as flags; other changes need a new job\n", view.Sanitize(path), id)
 	}
 	return nil
 }

@@ -248,14 +248,25 @@ func (a *app) printStoreReport(r log.CheckReport, runs, bookmarks int) error {
 		checked = append(checked, view.FormatCount(int64(runs), "job", "jobs")+" of run --store")
 	}
 
-	verdict := "no problems found"
+	return a.printf("%s: %s\n", strings.Join(checked, "; "), storeVerdict(r))
+}
+
+// storeVerdict says what the most serious of a report's findings means for the user.
+func storeVerdict(r log.CheckReport) string {
+	hasFindingUnder := func(prefix string) bool {
+		return slices.ContainsFunc(r.Findings, func(f log.Finding) bool { return strings.HasPrefix(f.Object, prefix) })
+	}
 	switch {
 	case !r.IsRestorable:
-		verdict = "a coordinator can't serve this store: restore a backup"
+		return "a coordinator can't serve this store: restore a backup"
+	case hasFindingUnder(jobdata.RootPrefix), hasFindingUnder(store.RunsPrefix):
+		return "the store is still usable, but jobs that need these objects will fail: submit them again"
+	case hasFindingUnder(bookmark.RootPrefix):
+		return "the store is still usable, but jobs can't continue from these bookmarks: restore them from a backup"
 	case len(r.Findings) > 0:
-		verdict = "the store is still usable, but jobs that need these objects will fail: submit them again"
+		return "all jobs are intact, because a coordinator doesn't need these objects: check the disk or bucket that damaged them"
 	}
-	return a.printf("%s: %s\n", strings.Join(checked, "; "), verdict)
+	return "no problems found"
 }
 
 // prepareRestoredStore pauses the unfinished jobs of a restored backup, and renames its log. It fails if the log is

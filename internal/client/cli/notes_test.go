@@ -71,6 +71,7 @@ var noteCases = []struct {
 	remedies []remedyCase
 }{
 	{note.DelayWithOneBatch, "--batch 1 --delay 1ms 'SELECT median(v) FROM input' table.txt --format csv", nil},
+	{note.DelayBetweenBatches, "--delay 1ms --command 'echo {}' ::: a b c", nil},
 	{note.DelayBeforeStage, "--batch 1 --delay 1ms --sql 'FROM input ORDER BY 1' --command cat a.txt", nil},
 	{note.GuessedCSV, "'SELECT count(*) n FROM input' table", remediesThatPrint("n\n2\n", "n\n3\n")},
 	{note.GuessedLines, "'SELECT #1 a FROM input LIMIT 1' numbers", remediesThatPrint("a\n\"1,2,3\"\n", "a\n1\n")},

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"math"
@@ -83,7 +84,7 @@ func (p *progressBar) setJob(job *pb.Job) {
 		s.job = job
 		s.activity = nil
 		s.timerStartedAt = time.Now()
-		if job.GetStats().GetBatchesRunning() > 0 {
+		if !job.GetStats().GetWaiting() {
 			s.waitReason = ""
 		}
 	})
@@ -272,7 +273,6 @@ func (s *barStatus) progress() (done, total int64) {
 // headline returns the text to the left of the bar.
 func (s *barStatus) headline() string {
 	inputs := strings.Replace(view.Sanitize(strings.Join(s.activity.GetInputs(), ", ")), runner.StdinPath, "standard input", 1)
-	done, total := s.progress()
 
 	switch kind := s.activity.GetKind(); {
 	case kind == pb.ActivityKind_ACTIVITY_KIND_READING_PIPES && inputs == "standard input":
@@ -291,10 +291,8 @@ func (s *barStatus) headline() string {
 		return "planning"
 	case s.job.GetState() == pb.JobState_JOB_STATE_COMMITTING:
 		return "moving files into place"
-	case total == 0:
-		return "following"
 	}
-	return fmt.Sprintf("%3d%%", 100*done/total)
+	return fmt.Sprintf("%4s", cmp.Or(view.FormatPercentDone(s.job), "following"))
 }
 
 // formatStats returns the statistics to the right of the bar, such as the speed and the time left. It drops
@@ -343,8 +341,9 @@ func (s *barStatus) formatJobStats(age time.Duration) []string {
 	if s.waitReason != "" {
 		return []string{s.waitReason}
 	}
+	speed := view.FormatSpeed(stats)
 	if stats.GetStatus() != "" {
-		return []string{view.Sanitize(stats.GetStatus())}
+		return []string{strings.TrimPrefix(speed+", "+view.Sanitize(stats.GetStatus()), ", ")}
 	}
 
 	var parts []string
@@ -356,15 +355,14 @@ func (s *barStatus) formatJobStats(age time.Duration) []string {
 		parts = append(parts, view.FormatCount(stats.GetRetries(), "retry", "retries"))
 	}
 
-	elapsed := max(stats.GetElapsed().AsDuration().Seconds(), 0.001) // avoid a division by zero
-	if items.GetDone() > 0 {
-		parts = append(parts, view.FormatSpeed(float64(items.GetDone())/elapsed, items.GetUnit()))
+	if speed != "" {
+		parts = append(parts, speed)
 	}
-	if bytes := stats.GetCounters().GetBytesIn(); bytes > 0 && items.GetUnit() != protocol.UnitInvocation {
-		parts = append(parts, view.FormatBytes(int64(float64(bytes)/elapsed))+"/s")
+	if bytes := int64(stats.GetBytesPerSecond()); bytes > 0 && items.GetUnit() != protocol.UnitInvocation {
+		parts = append(parts, view.FormatBytes(bytes)+"/s")
 	}
-	if left := stats.GetRemaining(); left != nil {
-		return append(parts, formatSeconds(max(left.AsDuration()-age, 0))+" left")
+	if left, isKnown := view.TimeLeft(stats, age); isKnown {
+		return append(parts, left.String()+" left")
 	}
 	return append(parts, formatSeconds(stats.GetElapsed().AsDuration()+age))
 }

@@ -16,8 +16,8 @@ func TestProgressBar_OmitsStatsThatDoNotFit(t *testing.T) {
 	running := &barStatus{timerStartedAt: now.Add(-time.Second), job: &pb.Job{
 		State: pb.JobState_JOB_STATE_RUNNING,
 		Stats: &pb.JobStats{
-			BatchesDone: 3, Items: &pb.Items{Unit: "record", Done: 5000}, Retries: 1, Counters: &pb.Counters{RecordsIn: 5000, BytesIn: 2_000_000},
-			Elapsed: durationpb.New(2 * time.Second), Remaining: durationpb.New(9 * time.Second),
+			BatchesDone: 3, Items: &pb.Items{Unit: "record", Done: 5000, PerSecond: 2500}, Retries: 1, BytesPerSecond: 1e6,
+			Elapsed: durationpb.New(60 * time.Second), Remaining: durationpb.New(9 * time.Second),
 		},
 	}}
 	begun := &barStatus{timerStartedAt: now.Add(-time.Second), job: &pb.Job{

@@ -36,7 +36,7 @@ func (a *app) runAndReport(ctx context.Context, r *jobReporter, run func() error
 	// Close standard output now, because the next program in a pipeline waits for the end of the result.
 	a.stdout.Close()
 	if errors.Unwrap(err) != nil { // print errors that the page doesn't show, such as a full disk
-		fmt.Fprintln(a.stderr, "millrace:", view.SanitizeLines(err.Error()))
+		fmt.Fprintln(a.stderr, "millrace:", view.SanitizeError(err.Error()))
 	}
 	fmt.Fprintln(a.stderr, "millrace: the page stays open until you press Ctrl-C")
 	<-ctx.Done()

@@ -285,7 +285,7 @@ func jobFailedError(job *pb.Job) error {
 func jobCancelledError(job *pb.Job) error {
 	state := "cancelled"
 	if n := note.Cancelled.FindIn(job.GetNotes()); n != nil {
-		state += ": " + n.Values["reason"]
+		state += ": " + view.Sanitize(n.Values["reason"])
 	}
 	return rpc.Errorf(api.Cancelled, "the job was %s", state)
 }

@@ -19,7 +19,7 @@ import (
 
 // watchProgress emits a job's progress until the job ends.
 func (r *jobRun) watchProgress(rpcCtx context.Context, id string) error {
-	var idleSince atomic.Pointer[time.Time]    // when the job became idle; nil while a batch runs
+	var idleSince atomic.Pointer[time.Time]    // when the job became idle; nil while it works
 	var lastStatusAt atomic.Pointer[time.Time] // when the last status arrived
 	idleSince.Store(new(time.Now()))
 	lastStatusAt.Store(new(time.Now()))
@@ -33,7 +33,7 @@ func (r *jobRun) watchProgress(rpcCtx context.Context, id string) error {
 		}
 
 		lastStatusAt.Store(new(time.Now()))
-		if job.GetStats().GetBatchesRunning() > 0 {
+		if !job.GetStats().GetWaiting() {
 			idleSince.Store(nil)
 		} else {
 			idleSince.CompareAndSwap(nil, new(time.Now()))

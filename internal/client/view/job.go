@@ -70,11 +70,14 @@ func JobTable(jobs []*pb.Job, now time.Time) *Table {
 		if stats != nil {
 			batches = FormatInt(stats.GetBatchesDone())
 			records = FormatInt(stats.GetCounters().GetRecordsIn())
+			if job.GetFollows() { // the counters of a stream wait for its next checkpoint
+				records = FormatInt(ItemProgress(stats).GetDone())
+			}
 			retries = FormatRetryCount(stats)
 			elapsed = FormatDuration(stats.GetElapsed().AsDuration())
 		}
 
-		t.AddRow(job.GetId(), cmp.Or(job.GetName(), job.GetTitle()), job.GetUser(), JobStateName(job), formatPercentDone(stats),
+		t.AddRow(job.GetId(), cmp.Or(job.GetName(), job.GetTitle()), job.GetUser(), JobStateName(job), cmp.Or(FormatPercentDone(job), "-"),
 			batches, records, retries, elapsed, formatTimeAgo(job.GetSubmitted().AsTime(), now))
 	}
 	return t
@@ -117,13 +120,6 @@ func BookmarkTable(local, ofCluster []*pb.Bookmark, now time.Time) *Table {
 	return t
 }
 
-func formatPercentDone(stats *pb.JobStats) string {
-	if stats.GetPositionsTotal() == 0 {
-		return "-"
-	}
-	return fmt.Sprintf("%d%%", 100*stats.GetPositionsDone()/stats.GetPositionsTotal())
-}
-
 // formatTimeAgo formats the duration now.Sub(at) in the largest unit that fits, such as "3h ago".
 func formatTimeAgo(at, now time.Time) string {
 	d := max(now.Sub(at), 0)
@@ -150,7 +146,11 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 	line("name", job.GetName())
 	line("key", key)
 	line("user", job.GetUser())
-	line("state", JobStateName(job))
+	state := JobStateName(job)
+	if IsWaiting(job) {
+		state += " (waiting)"
+	}
+	line("state", state)
 	for _, reason := range waitReasons {
 		if stats.GetStatus() == "" {
 			line("waits", reason)
@@ -166,9 +166,11 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 	}
 	line("time", formatElapsedAndRemaining(stats))
 
-	if stats.GetPositionsTotal() > 0 {
-		line("input", formatPercentDone(stats)+" done: "+formatInputProgress(stats))
+	if percent := FormatPercentDone(job); percent != "" {
+		line("input", percent+" done: "+formatInputProgress(stats))
 		line("batches", formatBatchCounts(stats))
+	} else if job.GetFollows() {
+		line("input", FormatItemProgress(stats))
 	}
 	line("repeated", formatRepeatedRecords(stats))
 	line("retrying", stats.GetRetrying())
@@ -181,9 +183,9 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 	line("limit", FormatStreamBottleneck(stats))
 	line("scaled", formatSlotChange(stats.GetStream().GetSlotChange()))
 	line("left out", formatDroppedRecords(stats.GetStream()))
-	line("slots", strings.Join(formatSlotTimes(stats.GetSlotTime()), ", "))
+	line("slots", FormatSlotTime(stats.GetSlotTime()))
 
-	line("speed", formatSpeed(stats))
+	line("speed", formatSpeedAndBatches(stats))
 	if stats.GetBatchesDone() > 0 {
 		line("output", fmt.Sprintf("%s, %s", FormatCount(counters.GetRecordsOut(), "record", "records"), FormatBytes(counters.GetBytesOut())))
 	}
@@ -210,17 +212,17 @@ func writeLabelledLine(to io.Writer, label, text string) {
 
 func formatElapsedAndRemaining(stats *pb.JobStats) string {
 	text := FormatDuration(stats.GetElapsed().AsDuration())
-	if left := stats.GetRemaining(); left != nil {
-		text += ", " + left.AsDuration().Round(time.Second).String() + " left"
+	if left, isKnown := TimeLeft(stats, 0); isKnown {
+		text += ", " + left.String() + " left"
 	}
 	return text
 }
 
-// formatSpeed describes the batches that read a job's input, such as "50 records/s per batch, batches of 100 records,
-// delay 500ms". It returns "" if their size is unknown.
-func formatSpeed(stats *pb.JobStats) string {
+// formatSpeedAndBatches returns a job's speed, followed by a description of the batches that read its input, as in "200
+// records/s; 50 records/s per batch, batches of 100 records, delay 500ms". It omits what is unknown.
+func formatSpeedAndBatches(stats *pb.JobStats) string {
 	if stats.GetBatchRecords() == 0 {
-		return ""
+		return FormatSpeed(stats)
 	}
 
 	text := fmt.Sprintf("%s records/s per batch, batches of %s", FormatCompact(stats.GetRecordsPerSecond()),
@@ -228,7 +230,7 @@ func formatSpeed(stats *pb.JobStats) string {
 	if delay := stats.GetDelayTime(); delay != nil {
 		text += ", delay " + FormatDuration(delay.AsDuration())
 	}
-	return text
+	return strings.TrimPrefix(FormatSpeed(stats)+"; "+text, "; ")
 }
 
 // formatBatchCounts formats a job's batch counts, such as "12 done, 2 running, 1 retried".
@@ -271,14 +273,15 @@ func formatResultRetention(job *pb.Job) string {
 	return text
 }
 
-// formatSlotTimes lists how much worker time a job spent in each category, such as "3s useful" and "1s
-// retried". It omits categories with less than a millisecond.
-func formatSlotTimes(t *pb.SlotTime) (uses []string) {
+// FormatSlotTime lists how much worker time a job spent in each category, as in "3s useful, 1s retried".
+// It omits categories with less than a millisecond.
+func FormatSlotTime(t *pb.SlotTime) string {
+	var uses []string
 	for _, part := range []struct {
 		name string
 		time *durationpb.Duration
 	}{
-		{"useful", t.GetUseful()}, {"waiting for the network", t.GetLink()},
+		{"useful", t.GetUseful()}, {"loading code", t.GetLoading()}, {"waiting for the network", t.GetLink()},
 		{"retried", t.GetRetried()}, {"finding bad records", t.GetBisected()},
 		{"lost to faster attempts", t.GetSpeculated()}, {"discarded", t.GetRefused()}, {"idle", t.GetIdle()},
 	} {
@@ -286,7 +289,7 @@ func formatSlotTimes(t *pb.SlotTime) (uses []string) {
 			uses = append(uses, FormatDuration(d)+" "+part.name)
 		}
 	}
-	return uses
+	return strings.Join(uses, ", ")
 }
 
 // WriteLogEntry writes the text that a job's program printed to standard error. Each line starts with

@@ -11,7 +11,7 @@ import (
 
 // FormatItemProgress returns a job's progress in the user's units, such as "3 of 8 files" or "1,000 records".
 func FormatItemProgress(stats *pb.JobStats) string {
-	items := cmp.Or(stats.GetItems(), &pb.Items{Unit: protocol.UnitRecord, Done: stats.GetCounters().GetRecordsIn()})
+	items := ItemProgress(stats)
 	unit := Sanitize(items.GetUnit())
 	if items.GetTotal() > items.GetDone() {
 		return FormatInt(items.GetDone()) + " of " + FormatCount(items.GetTotal(), unit, unit+"s")
@@ -51,19 +51,6 @@ func FormatRetryCount(stats *pb.JobStats) string {
 		return FormatInt(stats.GetRetries()) + "+"
 	}
 	return FormatInt(stats.GetRetries())
-}
-
-// FormatSpeed formats a number of items per second. Slow work is shown per minute or per hour.
-func FormatSpeed(perSecond float64, unit string) string {
-	n := perSecond
-	per := "s"
-	for _, longer := range []string{"min", "h"} {
-		if n < 1 {
-			n = 60 * n
-			per = longer
-		}
-	}
-	return FormatCompact(n) + " " + Sanitize(unit) + "s/" + per
 }
 
 // FormatSlowBatch describes a batch that takes unusually long. It names the batch's current record if that is known,

@@ -75,6 +75,12 @@ func SanitizeLines(text string) string {
 	}, strings.ReplaceAll(text, "\r\n", "\n"))
 }
 
+// SanitizeError is like SanitizeLines. An error may quote a user's text, so it also indents any later line that would
+// look like another message from Millrace.
+func SanitizeError(text string) string {
+	return strings.ReplaceAll(SanitizeLines(text), "\nmillrace:", note.LineBreak+"millrace:")
+}
+
 // SanitizeNote is like Sanitize, but keeps the line breaks between a note's remedies.
 func SanitizeNote(text string) string {
 	lines := strings.Split(text, note.LineBreak)

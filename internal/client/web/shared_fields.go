@@ -33,9 +33,9 @@ var allowedFields = map[protoreflect.Name]string{
 	"ListJobsResponse": "jobs matching",
 	"Job":              "id name user state paused uploading follows failure_class stats submitted ended",
 	"JobStats": "batches_done batches_running positions_done positions_total counters retries spans_failover " +
-		"elapsed remaining items reasons stream batch_records delay_time",
+		"elapsed remaining items reasons stream batch_records delay_time waiting",
 	"Counters":     "records_in bytes_in records_out bytes_out records_skipped",
-	"Items":        "unit done total",
+	"Items":        "unit done total per_second",
 	"SlowReason":   "kind",
 	"StreamStatus": "lag target late_records wanted_slots executors limit visible",
 

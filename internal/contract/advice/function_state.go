@@ -15,7 +15,8 @@ import (
 //
 // Only the function's author knows whether that matters, so --quiet normally hides the note. The note stays visible if
 // the function probably keeps state, because it is a class or runs with -j 1. Cron may start an incremental job every
-// minute, so such a job gets the note only if the function is a class and also runs with -j 1.
+// minute, so such a job gets the note only if the function is a class and also runs with -j 1. A Go function
+// is called concurrently and serves all of a worker's jobs, so it can keep a job's state only with -j 1.
 func ForLostFunctionState(spec *pb.JobSpec) (notes []*pb.Note) {
 	for _, s := range jobspec.FlattenedStages(spec) {
 		function := cmp.Or(s.GetPython(), s.GetFunction())
@@ -30,6 +31,11 @@ func ForLostFunctionState(spec *pb.JobSpec) (notes []*pb.Note) {
 		}
 
 		n := note.StateLost.New("function", function)
+		if s.GetPython() != "" {
+			n = note.WithValues(n, "detail", ", or in per-key state with --state-by")
+		} else if !isSerial {
+			continue
+		}
 		if isSerial || isPythonClass(s) {
 			n.Severity = note.Notice
 		}

@@ -298,6 +298,8 @@ var (
 		"the steps up to $stage process each item on the same machine, so the lowest -j among them, $most, applies to all of them")
 	DelayWithOneBatch = defineKind("delay_with_one_batch", Warning,
 		"--delay has no effect, because the job reads its input in one batch ($reason)")
+	DelayBetweenBatches = defineKind("delay_between_batches", Warning,
+		"--delay is the time between batches, and a batch may contain many items: to delay each item, add --batch 1")
 	DelayBeforeStage = defineKind("delay_before_stage", Warning,
 		"--delay spaces out only the batches that read the input, and stage $stage runs after them: to slow that stage down, use --rate")
 	JoinedInvocations = defineKind("joined_invocations", Warning,
@@ -378,8 +380,8 @@ var (
 		"the updated query defines different windows, and the output keeps its rows, so old and new windows may "+
 			"overlap and count records twice: to keep them apart, give the new query another $1", useOtherOutput)
 	StateLost = defineKind("state_lost", Warning,
-		"$function starts over: values that it has kept from earlier records are not saved; keep "+
-			"totals in a query with GROUP BY, or in per-key state with --state-by")
+		"$function starts over, so if it keeps values from earlier records, they are lost; keep "+
+			"totals in a query with GROUP BY$detail")
 )
 
 // The notes about topics as input.

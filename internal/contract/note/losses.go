@@ -99,7 +99,8 @@ var acceptedLosses = []lossGroup{
 var harmlessKinds = []*Kind{
 	WaitingForFormat,
 	UnplannedAsync, PackageDataOmitted, NotKeptWarm, LimitWaits, PackedInput, UnpackedInput, Restarted, LostShuffleServer,
-	LostShuffleServers, DryRunEnds, SharedConcurrency, DelayWithOneBatch, DelayBeforeStage, JoinedInvocations, StreamWaits,
+	LostShuffleServers, DryRunEnds, SharedConcurrency, DelayWithOneBatch, DelayBeforeStage, DelayBetweenBatches, JoinedInvocations,
+	StreamWaits,
 	StreamContinues, ShortBatches, StreamInputFull, StreamResultsFull, StreamEarlierResults, SchemaChanged, RenamedFiles,
 	WaitingForTransactions, NoOutputFile, WaitingForValues, Misnamed, LargeBroadcast, UnusedTable, UnboundedDistinct, RunningTotals,
 	ClientNotice, SpeculationNeedsWorker, RetryRepeats, RetryStartsOver, RetryAppends, OutputOnWorkers, ChildAwaited, FunctionNotSent,

@@ -80,6 +80,7 @@ type driver struct {
 	lastStatusAt       time.Time
 	recordsSinceStatus int64             // the number of records applied since lastStatusAt
 	recordsPerSecond   float64           // a moving average
+	lastRecordsAt      time.Time         // the time of the latest status that counted any records
 	lastEpochLatency   time.Duration     // the age of the last epoch's oldest record
 	bufferedResults    sink.EpochResults // results that wait for the next checkpoint; see buffersResults
 

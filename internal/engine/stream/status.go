@@ -91,12 +91,23 @@ func (l *leasedDriver) warnLostVariables() {
 func (d *driver) updateRecordRate(now time.Time) {
 	took := max(now.Sub(d.lastStatusAt), time.Millisecond).Seconds()
 	currentRate := float64(d.recordsSinceStatus) / took
-	if d.recordsPerSecond == 0 {
+	if d.lastRecordsAt.IsZero() {
 		d.recordsPerSecond = currentRate
+	}
+	if d.recordsSinceStatus > 0 {
+		d.lastRecordsAt = now
 	}
 	weight := 1 - math.Exp(-took/rateAveragingWindow.Seconds())
 	d.recordsPerSecond += weight * (currentRate - d.recordsPerSecond)
 	d.recordsSinceStatus = 0
+}
+
+// recordRate returns the stream's speed. It is 0 for a stream at rest, which the moving average would only approach.
+func (d *driver) recordRate(now time.Time) float64 {
+	if now.Sub(d.lastRecordsAt) > rateAveragingWindow+max(d.batching.Delay, d.lastEpochLatency) {
+		return 0
+	}
+	return d.recordsPerSecond
 }
 
 // formatStatus returns the stream's status line. It describes the latency, how batches are collected, the
@@ -117,7 +128,7 @@ func (d *driver) formatStatus(waitingBytes int64, since time.Time, now time.Time
 		return "no new record has come since the stream resumed"
 	}
 
-	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", d.recordsPerSecond, d.lastEpochLatency.Round(time.Millisecond))}
+	parts := []string{fmt.Sprintf("results %s old", d.lastEpochLatency.Round(time.Millisecond))}
 	if d.batching.IsExplicit() {
 		parts = append(parts, d.batching.String())
 	} else {

@@ -93,6 +93,8 @@ func (l *leasedDriver) reportStreamStatus(oldest, now time.Time) {
 		Notes:         slices.Clone(l.recentActivity.notes),
 		Visible:       l.recentActivity.lastOutputAt.Load(),
 		WantedRecords: uint64(l.batching.BatchRecords()),
+
+		RecordsPerSecond: l.recordRate(now),
 	}
 	if l.batching.Delay > 0 {
 		s.WantedDelay = durationpb.New(l.batching.Delay)

@@ -81,7 +81,7 @@ const (
 )
 
 func detectFullDisk(e *stageEvidence) finding {
-	cost := e.toWallClockTime(e.diskFullTime) + e.timeLostByReason[WaitForDiskSpace]
+	cost := e.timeLostToFailures(e.diskFullTime, WaitForDiskSpace)
 	if durationShare(cost, e.activeTime+e.timeLostByReason[WaitForDiskSpace]) <= retryShareThreshold {
 		return finding{}
 	}
@@ -132,7 +132,7 @@ func detectDelay(e *stageEvidence) finding {
 }
 
 func detectRetryOverhead(e *stageEvidence) finding {
-	cost := e.toWallClockTime(e.retryTime) + e.timeLostByReason[WaitForBackoff]
+	cost := e.timeLostToFailures(e.retryTime, WaitForBackoff)
 	share := durationShare(cost, e.activeTime+e.timeLostByReason[WaitForBackoff])
 	if share <= retryShareThreshold {
 		return finding{}

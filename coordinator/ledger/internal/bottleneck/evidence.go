@@ -43,6 +43,12 @@ func (e *stageEvidence) toWallClockTime(part time.Duration) time.Duration {
 	return scaleDuration(e.activeTime, durationShare(part, e.attemptTime+e.OldestRunningBatch.WorkTime))
 }
 
+// timeLostToFailures returns the wall-clock time of some failed attempts, and of the waits that followed them. Attempts
+// also run during such a wait, so the sum is limited to the stage's own time.
+func (e *stageEvidence) timeLostToFailures(attemptTime time.Duration, wait WaitReason) time.Duration {
+	return min(e.toWallClockTime(attemptTime)+e.timeLostByReason[wait], e.wallTime)
+}
+
 // timeLostToLongestBatch is the time that idle slots have spent waiting for the longest batch.
 func (e *stageEvidence) timeLostToLongestBatch() time.Duration {
 	return min(e.timeLostByReason[WaitForLastBatches], e.longestBatch.WorkTime)

@@ -44,6 +44,7 @@ type StageMetrics struct {
 	waitStateChangedAt model.Time // when waitReason and runningBatches last changed
 	timeLostByReason   [numWaitReasons]time.Duration
 	activeTime         time.Duration // how long at least one batch was running
+	wallTime           time.Duration // how long a batch was running or the stage was waiting
 
 	finishedBatchTotals batchTotals
 	totalsByWorker      map[model.WorkerID]*workerTotals
@@ -125,6 +126,9 @@ func (s *StageMetrics) SetWaitState(now model.Time, wait WaitReason, running int
 	elapsed := now.Sub(s.waitStateChangedAt)
 	if s.runningBatches > 0 {
 		s.activeTime += elapsed
+	}
+	if s.runningBatches > 0 || s.waitReason != NotWaiting {
+		s.wallTime += elapsed
 	}
 
 	// During these waits, other batches may keep running. Count only the share of the slots that were idle.

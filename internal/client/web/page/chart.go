@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/view"
 )
 
 // The size of a chart in SVG units. It must match the chart's template.
@@ -159,6 +160,13 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 		charts[0].Value = formatInt(int64(math.Round(stats.GetBatchRecords())))
 		charts[0].Note = "records"
 	}
+	if rate, unit, ok := strings.Cut(view.FormatSpeed(job.GetStats()), " "); ok {
+		charts[1].Value = rate
+		charts[1].Note = unit
+		if unit != speedUnit {
+			charts[1].Note += "; the line shows " + speedUnit
+		}
+	}
 	if delay := job.GetStats().GetDelayTime(); delay != nil {
 		charts[2].Value = formatDuration(delay)
 		charts[2].Note = "between batches"
@@ -173,6 +181,9 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 		target := job.GetStats().GetStream().GetTarget().AsDuration().Seconds()
 		c := draw("Latency", "", len(samples), (*pb.JobSample).GetLagSeconds, weightEqually, []float64{target}, formatSeconds)
 		c.LimitName = "target"
+		if isStreamRunning(job) {
+			c.Value = formatStreamLag(job.GetStats().GetStream())
+		}
 		return slices.Insert(charts, 0, c)
 	}
 

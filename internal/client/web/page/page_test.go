@@ -150,11 +150,11 @@ func TestRender_SavedReportHasNoLinksOrForms(t *testing.T) {
 func TestJobStatusSentence(t *testing.T) {
 	stats := &pb.JobStats{PositionsDone: 62, PositionsTotal: 100, Elapsed: durationpb.New(200 * time.Second), Remaining: durationpb.New(170 * time.Second)}
 	for want, job := range map[string]*pb.Job{
-		"Running, 62% done, about 3 min left.": {State: pb.JobState_JOB_STATE_RUNNING},
-		"Paused, 62% done.":                    {State: pb.JobState_JOB_STATE_RUNNING, Paused: true},
-		"Failed after 3 min 20 s, 62% done.":   {State: pb.JobState_JOB_STATE_FAILED},
-		"Cancelled after 3 min 20 s.":          {State: pb.JobState_JOB_STATE_CANCELLED, Follows: true},
-		"Done in 3 min 20 s.":                  {State: pb.JobState_JOB_STATE_DONE},
+		"Running, 62% done, about 2 min 50 s left.": {State: pb.JobState_JOB_STATE_RUNNING},
+		"Paused, 62% done, about 2 min 50 s left.":  {State: pb.JobState_JOB_STATE_RUNNING, Paused: true},
+		"Failed after 3 min 20 s, 62% done.":        {State: pb.JobState_JOB_STATE_FAILED},
+		"Cancelled after 3 min 20 s.":               {State: pb.JobState_JOB_STATE_CANCELLED, Follows: true},
+		"Done in 3 min 20 s.":                       {State: pb.JobState_JOB_STATE_DONE},
 	} {
 		job.Stats = stats
 		if got := jobStatusSentence(&pb.JobDetail{Job: job}); got != want {
@@ -209,7 +209,7 @@ func TestWorkerPage_ListsExclusions(t *testing.T) {
 }
 
 func TestJobPage_ShowsHangingJobAsSlow(t *testing.T) {
-	stats := &pb.JobStats{BatchesDone: 3, Remaining: durationpb.New(time.Minute), Reasons: []*pb.SlowReason{{Kind: "straggler"}}}
+	stats := &pb.JobStats{BatchesDone: 3, Reasons: []*pb.SlowReason{{Kind: "straggler"}}}
 	d := &pb.JobDetail{
 		Job:      &pb.Job{State: pb.JobState_JOB_STATE_RUNNING, Stats: stats},
 		Timeline: &pb.Timeline{Samples: []*pb.JobSample{{RecordsPerSecond: 9}, {}, {}}},

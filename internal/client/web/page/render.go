@@ -105,12 +105,13 @@ func (ls limitScale) templateFuncs() template.FuncMap {
 		"fields": strings.Fields, "segment": url.PathEscape,
 
 		// The status of jobs and workers.
-		"title": jobTitle, "state": view.JobStateName, "percent": percentDone, "sentence": jobStatusSentence,
+		"title": jobTitle, "state": view.JobStateName, "percent": progressBarValue, "sentence": jobStatusSentence,
 		"pace": formatSpeedAndTimeLeft, "figures": headlineMetrics, "ended": api.Ended, "failureHint": failureHint,
 		"warnings": warningTexts, "clusterSentence": clusterStatusSentence, "eventTime": formatEventTime,
 		"badRecords": formatBadRecordCount, "items": buildItemTable, "failures": formatFailedItems,
 		"reason": view.TrimCommandPrefix, "failureClass": formatJobFailureClass, "className": formatOutcomeClass,
 		"orders": buildWorkerButtons, "advice": failedItemHints,
+		"undatedOutput": formatUndatedOutput, "slotTime": view.FormatSlotTime,
 
 		// Pictures, listings and tables.
 		"strip": ls.buildProgressStrip, "timeline": buildTimeline, "plan": ls.buildPlanGraph, "slots": buildSlotGrid,

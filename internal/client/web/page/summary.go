@@ -3,7 +3,6 @@ package page
 import (
 	"cmp"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/api"
@@ -15,13 +14,10 @@ import (
 
 func jobTitle(job *pb.Job) string { return cmp.Or(job.GetTitle(), job.GetName(), job.GetId()) }
 
-// percentDone returns a job's progress. It returns 100 only for a job that is done.
-func percentDone(job *pb.Job) int {
-	if api.Finished(job.GetState()) {
-		return 100
-	}
-	stats := job.GetStats()
-	return min(99, int(100*float64(stats.GetPositionsDone())/float64(max(stats.GetPositionsTotal(), 1))))
+// progressBarValue returns a job's progress from 0 to 100.
+func progressBarValue(job *pb.Job) int {
+	percent, _ := view.PercentDone(job)
+	return percent
 }
 
 // jobStatusSentence describes a job's state.
@@ -29,10 +25,14 @@ func jobStatusSentence(d *pb.JobDetail) string {
 	job := d.GetJob()
 	stats := job.GetStats()
 	word := capitalize(view.JobStateName(job))
+	if view.IsWaiting(job) {
+		word = "Waiting"
+	}
 	elapsed := formatDuration(stats.GetElapsed())
+	// A job can process all of its input and still fail, and "100% done" would sound like a success.
 	progress := ""
-	if !job.GetFollows() && stats.GetPositionsTotal() > 0 {
-		progress = fmt.Sprintf(", %d%% done", percentDone(job))
+	if percent, isKnown := view.PercentDone(job); isKnown && percent < 100 {
+		progress = fmt.Sprintf(", %d%% done", percent)
 	}
 
 	switch {
@@ -45,21 +45,34 @@ func jobStatusSentence(d *pb.JobDetail) string {
 		return "Done in " + elapsed + "."
 	case api.Ended(job.GetState()):
 		return word + " after " + elapsed + progress + "."
-	case view.JobStateName(job) != "running":
-		return word + progress + "."
-	case stats.GetBatchesRunning() == 0 && len(d.GetWaiting()) > 0:
-		return "Waiting" + progress + "."
-	case stats.GetStream() != nil:
+	case isStreamRunning(job):
 		text := "Running, " + formatStreamLag(stats.GetStream()) + " behind its input. The target is " +
 			formatDuration(stats.GetStream().GetTarget()) + "."
 		if limit := view.FormatStreamBottleneck(stats); limit != "" {
 			text += " Its limit is " + limit + "."
 		}
 		return text
-	case hasReliableTimeEstimate(stats):
+	case formatTimeLeft(stats) != "":
 		return word + progress + ", about " + formatTimeLeft(stats) + "."
 	}
 	return word + progress + "."
+}
+
+// isStreamRunning reports whether a job is a stream whose last reported status is up to date.
+func isStreamRunning(job *pb.Job) bool {
+	return job.GetStats().GetStream() != nil && !job.GetStats().GetWaiting() && !job.GetPaused()
+}
+
+// formatUndatedOutput describes the output of a stream that has not reported when it last wrote any. A stream reports
+// that time only for the output since its latest start.
+func formatUndatedOutput(stats *pb.JobStats) string {
+	switch written := stats.GetCounters().GetRecordsOut(); {
+	case written > 0:
+		return "It has written " + formatCount(written, "record", "records") + "."
+	case stats.GetSpansFailover() || stats.GetRetries() > 0:
+		return "It has reported no output since it resumed."
+	}
+	return "It has reported no output yet."
 }
 
 // formatFailedItems says how many records a job has dead-lettered. It returns "" for none.
@@ -78,44 +91,26 @@ func formatStreamLag(s *pb.StreamStatus) string {
 	return formatSeconds(s.GetLag().AsDuration().Seconds())
 }
 
-// hasReliableTimeEstimate reports whether the estimated time left is worth showing. While a batch hangs, the estimate
-// only grows.
-func hasReliableTimeEstimate(stats *pb.JobStats) bool {
-	isStraggler := func(r *pb.SlowReason) bool { return r.GetKind() == "straggler" }
-	return stats.GetRemaining() != nil && !slices.ContainsFunc(stats.GetReasons(), isStraggler)
-}
-
+// formatTimeLeft returns a text such as "45 s left", or "" if there is no estimate.
 func formatTimeLeft(stats *pb.JobStats) string {
-	return formatRoundedSeconds(stats.GetRemaining().GetSeconds()) + " left"
-}
-
-// itemProgress returns a job's progress in the user's units.
-func itemProgress(stats *pb.JobStats) *pb.Items {
-	return cmp.Or(stats.GetItems(), &pb.Items{Unit: protocol.UnitRecord, Done: stats.GetCounters().GetRecordsIn()})
-}
-
-// formatMeanSpeed returns a job's mean speed, such as "2.3M records/s", or "" if it is unknown.
-func formatMeanSpeed(stats *pb.JobStats) string {
-	done := itemProgress(stats)
-	elapsed := stats.GetElapsed().AsDuration().Seconds()
-	if done.GetDone() == 0 || elapsed <= 0 {
-		return ""
+	if left, isKnown := view.TimeLeft(stats, 0); isKnown {
+		return formatSeconds(left.Seconds()) + " left"
 	}
-	return view.FormatSpeed(float64(done.GetDone())/elapsed, done.GetUnit())
+	return ""
 }
 
 // formatSpeedAndTimeLeft returns the speed and the time left, for a job's row in a list.
 func formatSpeedAndTimeLeft(job *pb.Job) string {
 	stats := job.GetStats()
-	text := formatMeanSpeed(stats)
+	text := view.FormatSpeed(stats)
 	switch {
 	case job.GetPaused():
 		return ""
-	// The stream isn't running, so its last reported status is out of date.
-	case stats.GetStream() != nil && stats.GetBatchesRunning() == 0:
-	case stats.GetStream() != nil:
+	case view.IsWaiting(job):
+		return "waiting"
+	case isStreamRunning(job):
 		text += " · " + formatStreamLag(stats.GetStream()) + " behind"
-	case hasReliableTimeEstimate(stats):
+	case formatTimeLeft(stats) != "":
 		text += " · " + formatTimeLeft(stats)
 	case len(stats.GetReasons()) > 0:
 		text += " · slow"
@@ -128,7 +123,7 @@ type headlineMetric struct{ Label, Value, Note string }
 
 func headlineMetrics(job *pb.Job) []headlineMetric {
 	stats := job.GetStats()
-	done := itemProgress(stats)
+	done := view.ItemProgress(stats)
 	counters := stats.GetCounters()
 
 	input := headlineMetric{Label: capitalize(done.GetUnit()) + "s", Value: formatInt(done.GetDone())}
@@ -138,7 +133,7 @@ func headlineMetrics(job *pb.Job) []headlineMetric {
 		input.Note = "(" + view.FormatBytes(counters.GetBytesIn()) + ")"
 	}
 
-	rate, unit, _ := strings.Cut(formatMeanSpeed(stats), " ")
+	rate, unit, _ := strings.Cut(view.FormatSpeed(stats), " ")
 
 	// A stream shows its state or its late records instead of its batches.
 	batches := headlineMetric{Label: "Batches", Value: formatInt(stats.GetBatchesDone())}

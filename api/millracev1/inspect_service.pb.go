@@ -250,7 +250,7 @@ type Overview struct {
 	Workers uint32 `protobuf:"varint,2,opt,name=workers,proto3" json:"workers,omitempty"`
 	// As in ListWorkersResponse.
 	WantedWorkers uint32 `protobuf:"varint,3,opt,name=wanted_workers,json=wantedWorkers,proto3" json:"wanted_workers,omitempty"`
-	// The slots of the attached workers.
+	// The slots of the ready workers, plus the busy slots of other attached workers.
 	Slots uint32 `protobuf:"varint,4,opt,name=slots,proto3" json:"slots,omitempty"`
 	// The number of slots that are running a batch.
 	BusySlots uint32 `protobuf:"varint,5,opt,name=busy_slots,json=busySlots,proto3" json:"busy_slots,omitempty"`
@@ -395,8 +395,8 @@ func (x *Overview) GetMayOperate() bool {
 	return false
 }
 
-// Attention is a problem that an operator should look at: a failed or waiting job, a lagging stream, a
-// worker under disk pressure or an expiring certificate.
+// Attention is a problem that an operator should look at: a job that waits, has failed or has failed
+// items, a lagging stream, a dead, cordoned or unhealthy worker, or an expiring certificate.
 type Attention struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A one-sentence description of the problem.
@@ -474,7 +474,7 @@ type ClusterSample struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The end of the interval.
 	Time *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=time,proto3" json:"time,omitempty"`
-	// The slots of the attached workers.
+	// As in Overview.
 	Slots uint32 `protobuf:"varint,2,opt,name=slots,proto3" json:"slots,omitempty"`
 	// The mean number of busy slots.
 	BusySlots float32 `protobuf:"fixed32,3,opt,name=busy_slots,json=busySlots,proto3" json:"busy_slots,omitempty"`
@@ -554,7 +554,7 @@ func (x *ClusterSample) GetWantedWorkers() uint32 {
 // WorkerFilter selects workers.
 type WorkerFilter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only workers whose name, host, zone or labels contain this text, ignoring case.
+	// Only workers whose name, host, zone or labels contain this text, or whose state it names, ignoring case.
 	Search string `protobuf:"bytes,1,opt,name=search,proto3" json:"search,omitempty"`
 	// Only workers in this state.
 	State WorkerState `protobuf:"varint,2,opt,name=state,proto3,enum=millrace.v1.WorkerState" json:"state,omitempty"`
@@ -942,7 +942,7 @@ type JobDetail struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The status.
 	Job *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
-	// The job as it was submitted. Passwords and the values of environment variables are masked, and
+	// The job with its current settings. Passwords and the values of environment variables are masked, and
 	// long lists and texts are shortened.
 	Spec *JobSpec `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
 	// True if lists or text in `spec` were truncated.
@@ -1743,7 +1743,9 @@ type Span struct {
 	// The worst outcome.
 	Outcome SpanOutcome `protobuf:"varint,4,opt,name=outcome,proto3,enum=millrace.v1.SpanOutcome" json:"outcome,omitempty"`
 	// The number of attempts.
-	Attempts      uint32 `protobuf:"varint,5,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	Attempts uint32 `protobuf:"varint,5,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	// True if an attempt in the span repeats a batch that had failed or lost its worker.
+	Retry         bool `protobuf:"varint,6,opt,name=retry,proto3" json:"retry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1811,6 +1813,13 @@ func (x *Span) GetAttempts() uint32 {
 		return x.Attempts
 	}
 	return 0
+}
+
+func (x *Span) GetRetry() bool {
+	if x != nil {
+		return x.Retry
+	}
+	return false
 }
 
 // ErrorCount counts the occurrences of one kind of error.
@@ -2024,13 +2033,14 @@ const file_millrace_v1_inspect_service_proto_rawDesc = "" +
 	"delayCount\"N\n" +
 	"\vTimelineRow\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12'\n" +
-	"\x05spans\x18\x02 \x03(\v2\x11.millrace.v1.SpanR\x05spans\"\x90\x01\n" +
+	"\x05spans\x18\x02 \x03(\v2\x11.millrace.v1.SpanR\x05spans\"\xa6\x01\n" +
 	"\x04Span\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\rR\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\rR\x02to\x12\x14\n" +
 	"\x05stage\x18\x03 \x01(\rR\x05stage\x122\n" +
 	"\aoutcome\x18\x04 \x01(\x0e2\x18.millrace.v1.SpanOutcomeR\aoutcome\x12\x1a\n" +
-	"\battempts\x18\x05 \x01(\rR\battempts\"\x97\x01\n" +
+	"\battempts\x18\x05 \x01(\rR\battempts\x12\x14\n" +
+	"\x05retry\x18\x06 \x01(\bR\x05retry\"\x97\x01\n" +
 	"\n" +
 	"ErrorCount\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x1a\n" +

@@ -2008,7 +2008,7 @@ type ListJobsRequest struct {
 	AllowStale bool `protobuf:"varint,5,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	// Only jobs in this state.
 	State JobState `protobuf:"varint,6,opt,name=state,proto3,enum=millrace.v1.JobState" json:"state,omitempty"`
-	// Only jobs whose ID, title or user contains this text, ignoring case.
+	// Only jobs whose ID, title or user contains this text, or whose state it names, ignoring case.
 	Search string `protobuf:"bytes,7,opt,name=search,proto3" json:"search,omitempty"`
 	// Only jobs that have ended.
 	Ended bool `protobuf:"varint,8,opt,name=ended,proto3" json:"ended,omitempty"`

@@ -105,6 +105,10 @@ func (l *Ledger) recordStartInHistory(lease *lease) {
 
 	stage := lease.batch.stage
 	lease.historyAttempt = stage.job.history.BeginAttempt(lease.worker.ID, stage.index, lease.slots, l.now)
+	if !model.IsBisectOrDeadLetterLease(lease.kind) { // these leases follow a failure, but don't repeat the work
+		failure := lease.batch.failure()
+		lease.historyAttempt.IsRetry = failure.AttemptsUsed > 0 || failure.ConsecutiveLosses > 0
+	}
 	isAdopted := lease.fence.Term != l.leaderTerm // so it has started at an unknown time
 	if stage.readsJobInput && stage.role != roleStream && !isAdopted {
 		stage.job.history.RecordInputBatchStart(l.now)

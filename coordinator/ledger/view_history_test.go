@@ -38,7 +38,11 @@ func formatDetail(d *pb.JobDetail) (lines []string) {
 	for _, r := range d.Timeline.GetRows() {
 		line := r.Worker + ":"
 		for _, s := range r.Spans {
-			line += fmt.Sprintf(" [%.0f-%.0fs stage %d %s]", float64(s.From)*width, float64(s.To)*width, s.Stage, jobspec.EnumShortName(s.Outcome))
+			outcome := jobspec.EnumShortName(s.Outcome)
+			if s.Retry {
+				outcome += ", a retry"
+			}
+			line += fmt.Sprintf(" [%.0f-%.0fs stage %d %s]", float64(s.From)*width, float64(s.To)*width, s.Stage, outcome)
 		}
 		lines = append(lines, line)
 	}

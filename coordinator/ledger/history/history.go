@@ -39,6 +39,9 @@ type History struct {
 // Attempt describes a lease that has started to run in a worker's slot. The zero value is an attempt that has not
 // begun.
 type Attempt struct {
+	// IsRetry means that the attempt repeats a batch that had failed or lost its worker.
+	IsRetry bool
+
 	timelineRow              *timelineRow
 	stage, slots             int
 	startedAt                model.Time

@@ -160,6 +160,7 @@ func (t *timeline) drawAttempt(r *timelineRow, a *Attempt, outcome pb.SpanOutcom
 		c := &r.cells[i]
 		c.stage = uint16(a.stage)
 		c.worstOutcome = worseOutcome(c.worstOutcome, uint8(outcome))
+		c.hasRetry = c.hasRetry || a.IsRetry
 	}
 	r.cells[from].attemptsStarted++
 }

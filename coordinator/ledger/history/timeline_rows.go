@@ -31,6 +31,7 @@ type timelineCell struct {
 	attemptsStarted uint32 // the number of attempts that began in this cell
 	stage           uint16
 	worstOutcome    uint8 // the worst pb.SpanOutcome
+	hasRetry        bool
 }
 
 // overlaidWith combines two cells that cover the same time.
@@ -39,6 +40,7 @@ func (c timelineCell) overlaidWith(other timelineCell) timelineCell {
 		attemptsStarted: c.attemptsStarted + other.attemptsStarted,
 		stage:           max(c.stage, other.stage),
 		worstOutcome:    worseOutcome(c.worstOutcome, other.worstOutcome),
+		hasRetry:        c.hasRetry || other.hasRetry,
 	}
 }
 
@@ -204,6 +206,7 @@ func (r *timelineRow) toSpans() (list []*pb.Span) {
 				Stage:    uint32(c.stage),
 				Outcome:  pb.SpanOutcome(c.worstOutcome),
 				Attempts: max(c.attemptsStarted, 1),
+				Retry:    c.hasRetry,
 			}
 			list = append(list, last)
 		}
@@ -218,7 +221,7 @@ func (r *timelineRow) cellExtendsPreviousSpan(i int) bool {
 	}
 	c := r.cells[i]
 	before := r.cells[i-1]
-	if c.stage != before.stage || c.worstOutcome != before.worstOutcome {
+	if c.stage != before.stage || c.worstOutcome != before.worstOutcome || c.hasRetry != before.hasRetry {
 		return false
 	}
 

@@ -45,7 +45,7 @@ var allowedFields = map[protoreflect.Name]string{
 	"Timeline":    "start width samples rows",
 	"JobSample":   "batches batch_records batch_seconds records_per_second delay_seconds delay_count busy_slots wanted_slots lag_seconds",
 	"TimelineRow": "worker spans",
-	"Span":        "from to stage outcome attempts",
+	"Span":        "from to stage outcome attempts retry",
 }
 
 // copyAllowedFields copies the allowed fields of a message into an empty message of the same type. A message without an

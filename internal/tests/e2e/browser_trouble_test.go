@@ -42,6 +42,7 @@ func TestBrowser_ShowsTroubleAndKeepsUsersPlace(t *testing.T) {
 	s.step("StreamDelay", s.testStreamDelayChart)
 	s.step("NextPage", s.testNextPage)
 	s.step("Workers", s.testTroubledWorkers)
+	s.step("SecondAttempt", s.testSecondAttempt)
 	s.step("Outage", func() { s.testOutage(paced) })
 }
 
@@ -193,6 +194,22 @@ func (s *clusterTab) testTroubledWorkers() {
 	s.awaitText("#head", "1 dead", "1 cordoned")
 	s.awaitText(".load", "of 1 slot busy")
 	s.auditPage("trouble")
+}
+
+func (s *clusterTab) testSecondAttempt() {
+	s.c.startWorker("doomed", "--label", "attempt=any")
+	s.makeFIFO("gate")
+	id := s.c.submitAsync("--label", "attempt=any", "--command", "cat {}", ":::", "gate")
+	s.openJob(id)
+	s.awaitText("#items", "Running")
+	s.c.members["doomed"].kill()
+	s.awaitText("#timeline .legend", "failed")
+
+	s.c.startWorker("heir", "--label", "attempt=any")
+	s.write("gate", "open\n")
+	s.awaitText("main[data-state=done] #timeline .legend", "done in a retry")
+	s.awaitCondition("document.querySelectorAll('.lanes path.retry').length == 1")
+	s.savePicture("second-attempt")
 }
 
 // testOutage freezes the coordinator, so that calls hang, and then kills it, so that they fail.

@@ -135,6 +135,9 @@ func spanCSSClass(s *pb.Span) string {
 	if s.GetOutcome() != pb.SpanOutcome_SPAN_OUTCOME_UNSPECIFIED && s.GetOutcome() != pb.SpanOutcome_SPAN_OUTCOME_DONE {
 		return jobspec.EnumShortName(s.GetOutcome())
 	}
+	if s.GetRetry() {
+		return "retry"
+	}
 	return stageCSSClass(s.GetStage())
 }
 
@@ -189,7 +192,7 @@ func buildLegend(stages []*pb.StageStats) []legendEntry {
 	for _, outcome := range []string{"running", "discarded", "failed"} {
 		entries = append(entries, legendEntry{outcome, outcome})
 	}
-	return entries
+	return append(entries, legendEntry{"retry", "done in a retry"})
 }
 
 // timeAxisTicks returns at most five ticks at round times, for a time axis. The parameter length is in seconds.

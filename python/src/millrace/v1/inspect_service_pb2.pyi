@@ -303,17 +303,19 @@ class TimelineRow(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., spans: _Optional[_Iterable[_Union[Span, _Mapping]]] = ...) -> None: ...
 
 class Span(_message.Message):
-    __slots__ = ("to", "stage", "outcome", "attempts")
+    __slots__ = ("to", "stage", "outcome", "attempts", "retry")
     FROM_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
     STAGE_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    RETRY_FIELD_NUMBER: _ClassVar[int]
     to: int
     stage: int
     outcome: SpanOutcome
     attempts: int
-    def __init__(self, to: _Optional[int] = ..., stage: _Optional[int] = ..., outcome: _Optional[_Union[SpanOutcome, str]] = ..., attempts: _Optional[int] = ..., **kwargs) -> None: ...
+    retry: bool
+    def __init__(self, to: _Optional[int] = ..., stage: _Optional[int] = ..., outcome: _Optional[_Union[SpanOutcome, str]] = ..., attempts: _Optional[int] = ..., retry: bool = ..., **kwargs) -> None: ...
 
 class ErrorCount(_message.Message):
     __slots__ = ("message", "failures", "bad_records", "newest")

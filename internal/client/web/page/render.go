@@ -106,6 +106,7 @@ func (ls limitScale) templateFuncs() template.FuncMap {
 
 		// The status of jobs and workers.
 		"title": jobTitle, "state": view.JobStateName, "percent": progressBarValue, "sentence": jobStatusSentence,
+		"percentText": view.FormatPercentDone, "isWaiting": view.IsWaiting,
 		"pace": formatSpeedAndTimeLeft, "figures": headlineMetrics, "ended": api.Ended, "failureHint": failureHint,
 		"warnings": warningTexts, "clusterSentence": clusterStatusSentence, "eventTime": formatEventTime,
 		"badRecords": formatBadRecordCount, "items": buildItemTable, "failures": formatFailedItems,

@@ -133,8 +133,7 @@ func idleTime(j *state.Job, freezes state.Outages, now model.Time) model.Duratio
 	for _, stage := range j.Stages {
 		batchTime = max(batchTime, stage.TotalBatchTime/model.Duration(max(stage.BatchCount, 1)))
 	}
-	beforeStart := min(j.StartsAt(), now).Sub(j.SubmittedAt)
-	return beforeStart + j.PauseClock.TotalUntil(now) + j.Outages.IdleTime(batchTime) + freezes.IdleTime(batchTime)
+	return j.HeldTimeUntil(now) + j.Outages.IdleTime(batchTime) + freezes.IdleTime(batchTime)
 }
 
 // SetStreamBatches replaces the statistics of a stream's batches with those that its driver has reported, if any.

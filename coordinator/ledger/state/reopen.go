@@ -41,6 +41,9 @@ func (job *Job) applyJobReopened(f *facts.JobReopened) error {
 		return fmt.Errorf("job %d is revised without settings", job.ID)
 	}
 
+	// Keep the ended run's wait for its start time, which a revision may change.
+	job.PauseClock = PauseClock{EndedPausesTotal: job.HeldTimeUntil(job.EndedAt)}
+
 	job.applySpecRevision(f.Revision)
 	job.Settings = model.ShallowCopy(job.Settings) // a snapshot in progress may share the old settings
 	job.Settings.RequestId = f.RequestId

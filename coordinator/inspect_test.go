@@ -155,6 +155,7 @@ func TestListJobs_AppliesFilters(t *testing.T) {
 			{Ended: true}:                            "2, cat, test",
 			{State: pb.JobState_JOB_STATE_CANCELLED}: "1, cat",
 			{Search: "from IN"}:                      "1, FROM input",
+			{Search: "Waiting"}:                      "1, FROM input",
 			{Search: bad}:                            "1, test",
 			{WithBadRecords: true}:                   "1, test",
 			{Skip: 1, PageSize: 1}:                   "3, cat",

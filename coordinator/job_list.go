@@ -126,7 +126,8 @@ func (l *leader) matchesSearch(ctx context.Context, j *state.Job, search string)
 		return true
 	}
 	matchesPause := search == "paused" && j.IsPaused && !j.Phase.HasEnded()
-	return (matchesPause || contains(wire.JobTitle(j))) && l.isCallerAllowed(ctx, j, actionView)
+	matchesWait := search == "waiting" && !j.IsPaused && !j.AwaitsUploads && l.ledger.IsWaiting(j.ID)
+	return (matchesPause || matchesWait || contains(wire.JobTitle(j))) && l.isCallerAllowed(ctx, j, actionView)
 }
 
 // buildJobListView returns the caller's view of a job in a list.

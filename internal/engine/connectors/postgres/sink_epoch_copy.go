@@ -19,7 +19,7 @@ import (
 
 // This file writes the rows of a stream's epoch, within the transaction that Commit has opened. Without a key, COPY
 // adds the rows directly to the output table. With a key, it fills a temporary table, from which they are upserted. Rows
-// also take that detour if the output is a view, or has rules or row-level security, because only INSERT supports these.
+// also take that detour if the output is a view, or has INSERT rules or row-level security, which COPY doesn't support.
 //
 // One bad row makes PostgreSQL refuse a whole COPY. Each COPY therefore runs under a savepoint, and is repeated for
 // both halves of its rows if it fails, until the bad rows are isolated and become dead letters.
@@ -70,8 +70,9 @@ func (t *TableSink) ensureOutputTable(ctx context.Context, result []column) erro
 	if err != nil {
 		return err
 	}
-	t.needsInsert, err = t.queryExists(ctx,
-		"FROM pg_class WHERE oid = to_regclass($1) AND (relhasrules OR relrowsecurity AND row_security_active(oid))", t.quotedTableName())
+	t.needsInsert, err = t.queryExists(ctx, `FROM pg_class c WHERE oid = to_regclass($1) AND (relkind = 'v'
+		OR relrowsecurity AND row_security_active(oid)
+		OR EXISTS (SELECT FROM pg_rewrite WHERE ev_class = c.oid AND ev_type = '3'))`, t.quotedTableName()) // 3 means ON INSERT
 	if err != nil {
 		return err
 	}
@@ -158,13 +159,25 @@ func (t *TableSink) ensureUpsertTempTable(ctx context.Context, mapping columnMap
 		return err
 	}
 
-	err := t.execf(ctx,
-		"DROP TABLE IF EXISTS %s; CREATE TEMP TABLE %s ON COMMIT DELETE ROWS AS SELECT 0::bigint AS _millrace_row, %s, false AS %s FROM %s LIMIT 0",
-		cmp.Or(earlier, name), name, joinQuotedNames(mapping.outputColumns()), deleteFlagColumn.Name, t.quotedTableName())
+	err := t.execf(ctx, "DROP TABLE IF EXISTS %s; CREATE TEMP TABLE %s %s", cmp.Or(earlier, name), name, t.tempTableDefinitionSQL(mapping))
 	if err != nil || !t.mustRejectNullKeys {
 		return err
 	}
 	return t.execf(ctx, "ALTER TABLE %s %s", name, mapping.addKeyNotNullClause())
+}
+
+// tempTableDefinitionSQL returns what follows the temporary table's name in CREATE TABLE. A writer without a key may
+// lack the right SELECT. An upsert needs that right anyway, and uses it to copy the collations that compare its keys.
+func (t *TableSink) tempTableDefinitionSQL(mapping columnMapping) string {
+	if len(mapping.keyColumns) > 0 {
+		return fmt.Sprintf("ON COMMIT DELETE ROWS AS SELECT 0::bigint AS _millrace_row, %s, false AS %s FROM %s LIMIT 0",
+			joinQuotedNames(mapping.outputColumns()), deleteFlagColumn.Name, t.quotedTableName())
+	}
+	definitions := "_millrace_row bigint"
+	for _, c := range mapping.targetColumns {
+		definitions += ", " + c.definitionSQL()
+	}
+	return "(" + definitions + ") ON COMMIT DELETE ROWS"
 }
 
 // copyOrBisectRows writes the rows [from, to). If the database refuses them, it finds the offending rows by bisection

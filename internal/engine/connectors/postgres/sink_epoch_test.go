@@ -44,7 +44,7 @@ func TestTableSink_WritesToRealServer(t *testing.T) {
 		"deletes":         testDeletesMatchModel, "empty_text": testRefusesNumbersInEmptyText, "rows_of_many_sizes": testLastRowPerKeyWins,
 		"wrong_deletes": testRejectsInvalidDeletes, "frozen_driver": testFencesFrozenDriver, "steady_catalog": testReusesTempTable, "without_tls": testPlaintextRequiresOptIn,
 		"write_only_rows": testWriteOnlyHidesStoredRows, "write_only_errors": testWriteOnlyRedactsErrors, "write_only_connection": testWriteOnlyConnDropsDetails,
-		"needs_insert": testInsertsWhereCopyDiffers, "quoted_types": testIgnoresQuotesAroundTypes,
+		"needs_insert": testInsertsWhereCopyDiffers, "other_rules": testCopiesDespiteOtherRules, "quoted_types": testIgnoresQuotesAroundTypes,
 		"pooler_keeps_nothing": testLeavesNoStateInPooler, "pooler_changes_connections": testSurvivesPoolerReconnects,
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -81,7 +81,7 @@ func testInsertsWhereCopyDiffers(t *testing.T, db *TableSink) {
 		CREATE VIEW viewed AS TABLE t;
 		CREATE TABLE ruled (v text); CREATE RULE redirect AS ON INSERT TO ruled DO INSTEAD INSERT INTO t VALUES (new.v);
 		ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY everything ON t USING (true);
-		CREATE ROLE tenant; GRANT ALL ON t, viewed, ruled, millrace_progress TO tenant`))
+		CREATE ROLE tenant; GRANT ALL ON millrace_progress TO tenant; GRANT INSERT ON t, viewed, ruled TO tenant`))
 	defer queryStrings(t, db, "DROP TABLE t, ruled CASCADE")
 
 	for _, table := range []string{"t", "viewed", "ruled"} {
@@ -94,6 +94,15 @@ func testInsertsWhereCopyDiffers(t *testing.T, db *TableSink) {
 		if got := fmt.Sprint(queryStrings(t, db, "DELETE FROM t RETURNING v"), *rejected); err != nil || got != `[b a a] [{"v":"bad"}]` {
 			t.Errorf("%s: got %s: %v", table, got, err)
 		}
+	}
+}
+
+// The detour through a temporary table would be slower, and would need the right TEMPORARY.
+func testCopiesDespiteOtherRules(t *testing.T, to *TableSink) {
+	must.OK(t, to.execf(t.Context(), "CREATE TABLE t (v text); CREATE RULE keep AS ON DELETE TO t DO INSTEAD NOTHING"))
+	must.OK(t, to.Commit(t.Context(), textResults("a"), nil))
+	if to.upsertTempTable != "" {
+		t.Error("the rows passed through a temporary table")
 	}
 }
 

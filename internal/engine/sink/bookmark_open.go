@@ -174,6 +174,7 @@ func (o *bookmarkOpener) resolvePendingCommit(ctx context.Context) (err error) {
 		if mustSend || proto.Equal(o.draft.Found, pending.GetMarker()) {
 			o.state.Done = pending
 			o.draft.Found = pending.GetMarker()
+			o.markers.MayHaveLostMarker = false
 		}
 		return nil
 	}

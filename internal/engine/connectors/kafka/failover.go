@@ -43,6 +43,11 @@ func retryDuringFailover[T any](ctx context.Context, isRetryable func(error) boo
 	}
 }
 
+// retryUntilTopicIsKnown calls try for a topic that is known to exist, until the brokers that lag behind know it too.
+func retryUntilTopicIsKnown[T any](ctx context.Context, try func() (T, error)) (T, error) {
+	return retryDuringFailover(ctx, func(err error) bool { return errors.Is(err, kerr.UnknownTopicOrPartition) }, try)
+}
+
 // isFailoverError reports whether the loss of a broker or a change of leaders can cause an error. Kafka calls a missing
 // topic retriable too, but it usually means that the name is wrong.
 func isFailoverError(err error) bool {

@@ -25,6 +25,9 @@ const progressTopic = "millrace-progress"
 // progressTopicPermissions are the permissions that a writer needs on the progress topic.
 const progressTopicPermissions = "Read and Write on the topic " + progressTopic
 
+// errNoProgressTopic means that a broker doesn't know the progress topic. Before Fence, it may not exist yet.
+var errNoProgressTopic = errors.New("the topic is missing")
+
 // createProgressTopic creates the progress topic, unless it exists. It checks for the topic first, because few users
 // have permission to create topics. It asks for small segments, because every job reads the whole topic when it starts,
 // and Kafka compacts only closed segments. Some hosted services refuse the segment setting.
@@ -71,7 +74,9 @@ func progressReplicationFactors(ctx context.Context, client *kgo.Client, outputT
 func listProgressOffsets(ctx context.Context, client *kgo.Client) (start, end int64, _ error) {
 	admin := kadm.NewClient(client)
 	start, err := listProgressOffset(ctx, admin.ListStartOffsets)
-	if err != nil {
+	if errors.Is(err, kerr.UnknownTopicOrPartition) {
+		return 0, 0, fmt.Errorf("%w: %w", errNoProgressTopic, err)
+	} else if err != nil {
 		return 0, 0, err
 	}
 	end, err = listProgressOffset(ctx, admin.ListEndOffsets)
@@ -91,7 +96,9 @@ func listProgressOffset(ctx context.Context, list func(context.Context, ...strin
 // checkProgressTopicCompacted fails if Kafka may delete a job's last progress. If the user may not read the topic's
 // configuration, it relies on the topic's start offset, which retention advances but compaction doesn't.
 func checkProgressTopicCompacted(ctx context.Context, client *kgo.Client, startOffset int64) error {
-	switch policy := fetchTopicSetting(ctx, client, progressTopic, "cleanup.policy"); {
+	switch policy, err := fetchTopicSetting(ctx, client, progressTopic, "cleanup.policy"); {
+	case err != nil:
+		return err
 	case policy == "" && startOffset > 0:
 		return processor.Fatal("Kafka has deleted messages of the topic %s, so jobs could repeat their output: "+
 			"ask Kafka's administrator to set cleanup.policy=compact on it, and to give the user the right DescribeConfigs on it, "+
@@ -103,18 +110,20 @@ func checkProgressTopicCompacted(ctx context.Context, client *kgo.Client, startO
 	return nil
 }
 
-// fetchTopicSetting returns one value of a topic's configuration. It returns "" if the value can't be read, because few
-// users have that permission.
-func fetchTopicSetting(ctx context.Context, client *kgo.Client, topic, key string) string {
-	topics, _ := retryDuringFailover(ctx, isFailoverError, func() (kadm.ResourceConfigs, error) {
-		return kadm.NewClient(client).DescribeTopicConfigs(ctx, topic)
+// fetchTopicSetting returns one value of a topic's configuration, or "" if the user may not read it.
+func fetchTopicSetting(ctx context.Context, client *kgo.Client, topic, key string) (string, error) {
+	described, err := retryDuringFailover(ctx, isFailoverError, func() (kadm.ResourceConfig, error) {
+		topics, err := kadm.NewClient(client).DescribeTopicConfigs(ctx, topic)
+		described, missingErr := topics.On(topic, nil)
+		return described, cmp.Or(err, missingErr, described.Err)
 	})
-	for _, described := range topics {
-		for _, config := range described.Configs {
-			if config.Key == key {
-				return config.MaybeValue()
-			}
+	if _, isDenied := errors.AsType[*kadm.AuthError](err); err != nil && !isDenied {
+		return "", fmt.Errorf("read %s of the topic %s: %w", key, topic, err)
+	}
+	for _, config := range described.Configs {
+		if config.Key == key {
+			return config.MaybeValue(), nil
 		}
 	}
-	return ""
+	return "", nil
 }

@@ -2,6 +2,7 @@ package kafka
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"strings"
@@ -12,11 +13,14 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/sinktest"
@@ -55,12 +59,20 @@ func (c *progressTestCluster) expireProgress() {
 
 // hideConfigs makes the brokers respond as they do to a user without the right DescribeConfigs.
 func (c *progressTestCluster) hideConfigs() {
+	c.failConfigsFor(time.Hour, kerr.TopicAuthorizationFailed)
+}
+
+func (c *progressTestCluster) failConfigsFor(length time.Duration, failure *kerr.Error) {
+	end := time.Now().Add(length)
 	c.ControlKey(kmsg.DescribeConfigs.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		c.KeepControl()
+		if time.Now().After(end) {
+			return nil, nil, false
+		}
 		response := r.ResponseKind().(*kmsg.DescribeConfigsResponse)
 		for _, wanted := range r.(*kmsg.DescribeConfigsRequest).Resources {
 			response.Resources = append(response.Resources, kmsg.DescribeConfigsResponseResource{
-				ResourceType: wanted.ResourceType, ResourceName: wanted.ResourceName, ErrorCode: kerr.TopicAuthorizationFailed.Code,
+				ResourceType: wanted.ResourceType, ResourceName: wanted.ResourceName, ErrorCode: failure.Code,
 			})
 		}
 		return response, nil, true
@@ -75,6 +87,16 @@ func (c *progressTestCluster) write(writerID string) error {
 		return err
 	}
 	return to.Commit(c.ctx, sinktest.TextResults("a"), []byte("1"))
+}
+
+// runIncrementalJob commits one message with a bookmark in a new store.
+func (c *progressTestCluster) runIncrementalJob(to *pb.Sink) sink.BookmarkCommitter {
+	bookmarks := sink.BookmarkCommitter{Store: store.NewMemory(), NewSink: func(*workpb.JobContext) sink.Sink {
+		return &Sink{Spec: c.spec, BookmarkPrefix: "b", IsFiniteJob: true}
+	}}
+	job := must.Get(sinktest.PlanIncrementalJob(c.ctx, bookmarks, to))
+	must.OK(c.t, sinktest.ApplyCommit(c.ctx, bookmarks, job, []byte("a\n")))
+	return bookmarks
 }
 
 func (c *progressTestCluster) wantRefusal(err error) {
@@ -107,6 +129,65 @@ func TestProgressTopic_WithHiddenConfigRefusedAfterFirstLoss(t *testing.T) {
 	})
 }
 
+func TestProgressTopic_OnlyDenialHidesConfig(t *testing.T) {
+	for _, failure := range []*kerr.Error{kerr.RequestTimedOut, kerr.UnknownTopicOrPartition, kerr.UnknownServerError} {
+		withProgressTestCluster(t, 1, func(c *progressTestCluster) {
+			c.createProgressTopic("delete")
+			c.failConfigsFor(10*time.Second, failure)
+			if err := c.write("job"); failure.Retriable {
+				c.wantRefusal(err)
+			} else if !errors.Is(err, failure) {
+				c.t.Errorf("got %v, want %v", err, failure)
+			}
+		})
+	}
+}
+
+func TestProgressTopic_FenceWaitsForLaggingBroker(t *testing.T) {
+	withProgressTestCluster(t, 1, func(c *progressTestCluster) {
+		must.OK(c.t, c.write("job"))
+		caughtUpAt := time.Now().Add(20 * time.Second)
+		c.ControlKey(kmsg.ListOffsets.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			c.KeepControl()
+			response := r.ResponseKind().(*kmsg.ListOffsetsResponse)
+			response.Topics = []kmsg.ListOffsetsResponseTopic{{
+				Topic: progressTopic, Partitions: []kmsg.ListOffsetsResponseTopicPartition{{ErrorCode: kerr.UnknownTopicOrPartition.Code}},
+			}}
+			return response, nil, time.Now().Before(caughtUpAt)
+		})
+
+		to := &Sink{Spec: c.spec, WriterID: "job"}
+		defer to.Close()
+		if offsets, err := to.Fence(c.ctx); string(offsets) != "1" {
+			c.t.Errorf("got the offsets %q: %v", offsets, err)
+		}
+	})
+}
+
+func TestProgressTopic_RecreatedOutputHasLostNoMarker(t *testing.T) {
+	withProgressTestCluster(t, 1, func(c *progressTestCluster) {
+		to := &pb.Sink{Kafka: c.spec}
+		bookmarks := c.runIncrementalJob(to)
+		must.OK(c.t, c.DeleteTopic("t"), c.CreateTopic("t", 1, nil))
+		job := must.Get(sinktest.PlanIncrementalJob(c.ctx, bookmarks, to))
+
+		client := must.Get(Connect(c.ctx, nil, c.spec, kgo.TransactionalID("aborted")))
+		defer client.Close()
+		must.OK(c.t, client.BeginTransaction(), client.ProduceSync(c.ctx, &kgo.Record{Topic: "t"}).FirstErr())
+		must.OK(c.t, client.EndTransaction(c.ctx, kgo.TryAbort))
+		if got := sinktest.NextCommitOrNoteKind(c.ctx, bookmarks, to); got != "1" {
+			c.t.Errorf("after an aborted transaction: got %s, want the commit 1", got)
+		}
+
+		// A real run would send the pending commit, whatever else the topic holds.
+		must.Get(bookmark.BeginCommit(c.ctx, bookmarks.Store, job.Plan.Bookmark, bookmark.JobResult{UnsentResult: &bookmarkpb.Unsent{}}))
+		must.OK(c.t, c.write("other job"))
+		if _, err := bookmarks.OpenDraft(c.ctx, &workpb.JobContext{Spec: job.Spec, PlanOnly: true}); err != nil {
+			c.t.Errorf("a dry run with a pending commit: %v", err)
+		}
+	})
+}
+
 // An operator has corrected the policy after retention emptied the topic.
 func TestProgressTopic_UsableAfterItWasEmptied(t *testing.T) {
 	withProgressTestCluster(t, 1, func(c *progressTestCluster) {
@@ -127,11 +208,7 @@ func TestProgressTopic_LostMarkerDoesNotRestartIncrementalJob(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withProgressTestCluster(t, 1, func(c *progressTestCluster) {
 				to := &pb.Sink{Kafka: c.spec}
-				bookmarks := sink.BookmarkCommitter{Store: store.NewMemory(), NewSink: func(*workpb.JobContext) sink.Sink {
-					return &Sink{Spec: c.spec, BookmarkPrefix: "b", IsFiniteJob: true}
-				}}
-				job := must.Get(sinktest.PlanIncrementalJob(c.ctx, bookmarks, to))
-				must.OK(c.t, sinktest.ApplyCommit(c.ctx, bookmarks, job, []byte("a\n")))
+				bookmarks := c.runIncrementalJob(to)
 				lose(c)
 				if got := sinktest.NextCommitOrNoteKind(c.ctx, bookmarks, to); got != "topic_bookmark" {
 					c.t.Errorf("got %s, want the note topic_bookmark", got)

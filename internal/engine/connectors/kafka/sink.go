@@ -90,7 +90,10 @@ func (s *Sink) Check(ctx context.Context) error {
 	defer client.Close()
 
 	// Fence checks this too, but only after the job has computed its whole result.
-	return checkProgressTopicCompacted(ctx, client, 0)
+	if err := checkProgressTopicCompacted(ctx, client, 0); !errors.Is(err, kerr.UnknownTopicOrPartition) {
+		return err
+	}
+	return nil
 }
 
 // validTopicNamePattern matches the names that Kafka allows.
@@ -164,7 +167,7 @@ func (s *Sink) Fence(ctx context.Context) ([]byte, error) {
 		}
 	}
 
-	return s.readLastOffsets(ctx, math.MaxInt64)
+	return retryUntilTopicIsKnown(ctx, func() ([]byte, error) { return s.readLastOffsets(ctx, math.MaxInt64) })
 }
 
 // ensureTopicsExist makes sure that the output topic and the progress topic exist.
@@ -183,16 +186,22 @@ func (s *Sink) ensureTopicsExist(ctx context.Context) error {
 	} else if err != nil {
 		return err
 	}
-	s.loadTopicMaxBatchBytes(ctx, client)
+	if err := s.loadTopicMaxBatchBytes(ctx, client); err != nil {
+		return err
+	}
 	return createProgressTopic(ctx, client, s.Spec.GetTopics()[0])
 }
 
 // loadTopicMaxBatchBytes sets s.topicMaxBatchBytes to the size of the largest batch that the topic accepts.
-func (s *Sink) loadTopicMaxBatchBytes(ctx context.Context, client *kgo.Client) {
+func (s *Sink) loadTopicMaxBatchBytes(ctx context.Context, client *kgo.Client) error {
+	setting, err := retryUntilTopicIsKnown(ctx, func() (string, error) {
+		return fetchTopicSetting(ctx, client, s.Spec.GetTopics()[0], "max.message.bytes")
+	})
 	s.topicMaxBatchBytes = defaultProduceBatchBytes
-	if n, err := strconv.Atoi(fetchTopicSetting(ctx, client, s.Spec.GetTopics()[0], "max.message.bytes")); err == nil {
+	if n, err := strconv.Atoi(setting); err == nil {
 		s.topicMaxBatchBytes = min(n, maxProduceBatchBytes)
 	}
+	return err
 }
 
 func (s *Sink) maxBatchBytesForTopic(topic string) int32 {

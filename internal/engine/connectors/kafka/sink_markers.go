@@ -53,8 +53,22 @@ func (s *Sink) ReadMarkers(ctx context.Context) (sink.BookmarkMarkers, error) {
 
 	// The marker isn't stored with the messages, so it can vanish without them.
 	partitions, err := ListPartitions(ctx, client, s.Spec)
-	hasBeenWritten := slices.ContainsFunc(partitions, func(p *workpb.Partition) bool { return p.To > 0 })
+	hasBeenWritten := slices.ContainsFunc(partitions, func(p *workpb.Partition) bool { return mayHaveHadMessages(ctx, client, p) })
 	return sink.BookmarkMarkers{MayHaveLostMarker: hasBeenWritten}, err
+}
+
+// mayHaveHadMessages reports whether a partition may ever have had a committed message. Aborted transactions use up
+// offsets too, but only a user who may read the topic can tell them apart, and only until they are deleted.
+func mayHaveHadMessages(ctx context.Context, client *kgo.Client, p *workpb.Partition) bool {
+	if p.From > 0 {
+		return true
+	}
+	for messages, err := range ReadOffsetRange(ctx, client, p, p.From, p.To) {
+		if err != nil || len(messages) > 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // resolveTopicAndWriterID fails if the output topic is missing. For a job with a bookmark, it also sets s.WriterID, the

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -50,7 +49,11 @@ const openTransactionWaitTimeout = 3 * time.Second
 
 // LastOffsets returns the last committed offsets of the job.
 func (s *Sink) LastOffsets(ctx context.Context) ([]byte, error) {
-	return s.readLastOffsets(ctx, openTransactionWaitTimeout)
+	offsets, err := s.readLastOffsets(ctx, openTransactionWaitTimeout)
+	if errors.Is(err, errNoProgressTopic) {
+		return nil, nil
+	}
+	return offsets, err
 }
 
 // readLastOffsets returns the job's last committed offsets. It treats a transaction that is still open after the
@@ -96,9 +99,7 @@ func (s *Sink) scanProgressTopic(ctx context.Context, timeout time.Duration, vis
 	defer reader.Close()
 
 	nextOffset, endOffset, err := listProgressOffsets(ctx, reader)
-	if errors.Is(err, kerr.UnknownTopicOrPartition) {
-		return nil
-	} else if err != nil {
+	if err != nil {
 		return err
 	}
 

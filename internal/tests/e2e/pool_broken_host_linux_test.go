@@ -10,9 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 )
 
-// brokenHostCluster is a pool of three ssh hosts. The first host is broken in three ways: a subfolder of its data root
-// lacks the data, its disk has room for only 1 MB, and any command that starts with onGoodHost fails
-// there.
+// brokenHostCluster is a pool of three ssh hosts. The first host is broken in two ways: its disk has room for only 1 MB,
+// and any command that starts with onGoodHost fails there.
 type brokenHostCluster struct {
 	*cluster
 	hosts *sshhosts.RateLimitedHosts
@@ -22,15 +21,18 @@ const onGoodHost = `[ $(uname -n) != n1 ] && `
 
 func newBrokenHostCluster(t *testing.T) *brokenHostCluster {
 	s := &brokenHostCluster{&cluster{testEnv: newParallelEnv(t, nil), members: map[string]*process{}}, sshhosts.StartRateLimited(t, millraceBinary, 3, "none")}
-	s.hosts.WriteExecutable("n1", "data/in/unmounted", "")
-	if out, err := s.hosts.RootCommand("n1", "mount", "-t", "tmpfs", "-o", "size=1m,mode=1777", "none", "/tmp").CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
+	for _, host := range []string{"head", "n1", "n2", "n3"} {
+		s.hosts.WriteExecutable(host, "data/empty", "")
 	}
-	for _, host := range []string{"head", "n2", "n3"} {
-		s.hosts.WriteExecutable(host, "data/in/a.csv", "v\n1\n2\n")
-		s.hosts.WriteExecutable(host, "data/in/b.csv", "v\n4\n")
-	}
+	s.mountTmpfsOnFirstHost("/tmp")
 	return s
+}
+
+func (s *brokenHostCluster) mountTmpfsOnFirstHost(folder string) {
+	s.Helper()
+	if out, err := s.hosts.RootCommand("n1", "mount", "-t", "tmpfs", "-o", "size=1m,mode=1777", "none", folder).CombinedOutput(); err != nil {
+		s.Fatalf("%v: %s", err, out)
+	}
 }
 
 // withNewPool starts a new pool, and calls the given function while the pool runs. The new pool has no workers
@@ -57,10 +59,16 @@ func (s *brokenHostCluster) mustPrint(got runResult, stdout string) {
 	}
 }
 
-// Under `make pools`, this test runs each job five times.
+// The hosts share a data root, but on the first host, a subfolder of it lacks the data. Under `make pools`, this test runs
+// each job five times.
 func TestPool_SSHRetriesOnSecondHost(t *testing.T) {
 	needSQL(t)
 	s := newBrokenHostCluster(t)
+	const createInput = `mkdir -p /srv/data/in && cd /srv/data/in && printf 'v\n1\n2\n' >a.csv && printf 'v\n4\n' >b.csv`
+	if out, err := s.hosts.RootCommand("n2", "sh", "-c", createInput).CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	s.mountTmpfsOnFirstHost("/srv/data/in")
 	program := func(command string, input ...string) []string {
 		return append([]string{"--shell", "--command", onGoodHost + command}, input...)
 	}
@@ -68,11 +76,11 @@ func TestPool_SSHRetriesOnSecondHost(t *testing.T) {
 		args   []string
 		stdout string
 	}{
-		{[]string{"SELECT sum(v) AS s FROM input", "data/in/*.csv"}, "s\n7\n"},
+		{[]string{"SELECT sum(v) AS s FROM input", "/srv/data/in/*.csv"}, "s\n7\n"},
 		{program("echo {}", ":::", "a", "b", "c", "d", "e", "f"), "a\nb\nc\nd\ne\nf\n"},
 		{[]string{"--shell", "--command", "head -c 2M /dev/zero 2>/dev/null >$TMPDIR/large && echo {}", ":::", "a", "b"}, "a\nb\n"},
-		{program("tail -n 1", "--upload", "data/in/a.csv", "data/in/b.csv"), "2\n4\n"},
-		{program("tail -n 1 {}", "data/in/*.csv"), "2\n4\n"},
+		{program("tail -n 1", "--upload", "/srv/data/in/a.csv", "/srv/data/in/b.csv"), "2\n4\n"},
+		{program("tail -n 1 {}", "/srv/data/in/*.csv"), "2\n4\n"},
 	}
 	n := 3
 	if os.Getenv("POOL_TESTS") == "full" {
@@ -85,7 +93,7 @@ func TestPool_SSHRetriesOnSecondHost(t *testing.T) {
 			if got := s.runOnHead("workers").stdout; !strings.Contains(got, "\nn2-") {
 				t.Errorf("want a worker on n2:\n%s", got)
 			}
-		}, []string{"--max=3", "--max=3", "--max=1"}[i%3])
+		}, "--data-root=/srv/data", []string{"--max=3", "--max=3", "--max=1"}[i%3])
 	}
 }
 

@@ -144,7 +144,7 @@ type azureClient struct{ client *container.Client }
 type azureVersionPolicy struct{}
 
 func (azureVersionPolicy) Do(req *policy.Request) (*http.Response, error) {
-	//lint:ignore SA1008 The SDK sets the header under this key.
+	// The SDK sets the header under this key.
 	req.Raw().Header["x-ms-version"] = []string{newestAzureVersion}
 	return req.Next()
 }

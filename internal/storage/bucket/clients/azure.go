@@ -39,7 +39,7 @@ const (
 type azureVersionPolicy struct{}
 
 func (azureVersionPolicy) Do(req *policy.Request) (*http.Response, error) {
-	//lint:ignore SA1008 The SDK sets the header under this key, so Header.Set would add a second value.
+	// The SDK sets the header under this key, so Header.Set would add a second value.
 	req.Raw().Header["x-ms-version"] = []string{azureServiceVersion}
 	return req.Next()
 }

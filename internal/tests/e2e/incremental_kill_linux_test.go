@@ -226,8 +226,10 @@ func TestIncremental_OvertakenRunLeavesNothingInBucket(t *testing.T) {
 		args := []string{"run", "--incremental", "--store", b.URL("state"), "--command", "cat", "in", "-o", b.URL("out/")}
 		w.extraEnv = b.Env()
 		var overtaken atomic.Bool
+		otherRunEnded := make(chan struct{})
 		b.SetFaultHook(func(r storetest.Request) storetest.Fault {
 			if storetest.MatchOps(storetest.OpWrite)(r) && strings.Contains(r.String(), delayed) && !overtaken.Swap(true) {
+				defer close(otherRunEnded)
 				for _, lease := range b.Keys("state/runs/index/locks/") {
 					if !strings.Contains(lease, "-1.") { // remove the bookmark's lock, but not the run journal's lock
 						b.Remove(lease)
@@ -238,6 +240,10 @@ func TestIncremental_OvertakenRunLeavesNothingInBucket(t *testing.T) {
 			return storetest.Fault{}
 		})
 		w.wantFailure(w.run(args...), "another job has changed the bookmark")
+		if !overtaken.Load() {
+			t.Fatalf("%s: no write was delayed", delayed)
+		}
+		<-otherRunEnded // the first run may notice its lost lock before its write is answered
 		if left := b.Keys("out/"); len(left) != 3 {
 			t.Errorf("%s: want one file, a marker and _SUCCESS: %v", delayed, left)
 		}

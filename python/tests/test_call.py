@@ -257,9 +257,10 @@ def test_temporary_errors_are_retried(call, client, mock):
         refuse(grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE"),
         refuse(grpc.StatusCode.CANCELLED),
         refuse(grpc.StatusCode.INTERNAL),
+        lambda _, context: context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "upstream request timeout"),
     ]
     assert call(client, "f", [1]) == [1]
-    assert len(mock.requests) == 6
+    assert len(mock.requests) == 7
 
 
 @pytest.mark.parametrize(

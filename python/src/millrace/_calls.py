@@ -62,6 +62,8 @@ _FINAL_TRANSPORT_CODES = {
     grpc.StatusCode.PERMISSION_DENIED: "FORBIDDEN",
     grpc.StatusCode.UNIMPLEMENTED: "INVALID",
 }
+# Envoy's own timeouts have these messages, and may have the code DEADLINE_EXCEEDED although the caller has time left.
+_ENVOY_TIMEOUT_MESSAGES = ("stream timeout", "upstream request timeout")
 # The binary's errors that waiting doesn't cure, such as a refused or an expired certificate.
 _FINAL_LOOKUP_CODES = ("FORBIDDEN", "INVALID", "FAILED")
 
@@ -234,6 +236,8 @@ class Caller:
         message = error.details() or error.code().name
         reason, leader, retry_delay = _read_details(error)
         code = reason or _FINAL_TRANSPORT_CODES.get(error.code(), "UNAVAILABLE")
+        if not reason and message in _ENVOY_TIMEOUT_MESSAGES:
+            code = "UNAVAILABLE"
         if code == "TIMEOUT" and attempts.deadline is not None:
             raise attempts.timeout_error() from None
         if not reason and error.code() == grpc.StatusCode.UNIMPLEMENTED:

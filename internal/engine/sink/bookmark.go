@@ -42,8 +42,6 @@ type BookmarkMarkers struct {
 	// MayHaveLostMarker means that the output has no marker, but may still have the rows of a bookmark, because it
 	// stores its markers apart from its rows.
 	MayHaveLostMarker bool
-	// OutputID identifies such an output even if its address changes. It is "" if unknown.
-	OutputID string
 }
 
 // allForKey returns the markers of the bookmarks with the given name. There are several only if two outputs were

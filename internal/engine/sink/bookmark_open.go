@@ -133,26 +133,14 @@ func (o *bookmarkOpener) findBookmark(ctx context.Context) error {
 	if !isFolder {
 		outputKey = fmt.Sprint(jobspec.ComputeIdentity(&pb.SubmitJobRequest{Spec: minimalSinkJob(o.job, "", 0).GetSpec()}, nil).GetOutputHash())
 	}
-	earlier, err := o.loadNewBookmark(ctx, outputKey)
-	// An ID outlasts a change of the address, so it is the better key, unless the store has a bookmark for the address.
-	hasBookmarkForAddress := earlier != "" || o.state.GetId() != ""
-	if err == nil && o.markers.OutputID != "" && !hasBookmarkForAddress {
-		earlier, err = o.loadNewBookmark(ctx, o.markers.OutputID)
+	id, earlier, err := bookmark.NewID(ctx, o.Store, d.Owner, outputKey)
+	if err != nil {
+		return err
 	}
 	if !d.StartsOver {
 		o.abandonedBookmarkID = earlier
 	}
-	return err
-}
-
-// loadNewBookmark loads an unnamed bookmark that has no finished commit. It returns the ID of the previous bookmark with
-// the same key, or "".
-func (o *bookmarkOpener) loadNewBookmark(ctx context.Context, outputKey string) (earlier string, _ error) {
-	id, earlier, err := bookmark.NewID(ctx, o.Store, o.draft.Owner, outputKey)
-	if err != nil {
-		return "", err
-	}
-	return earlier, o.loadBookmark(ctx, id)
+	return o.loadBookmark(ctx, id)
 }
 
 // checkKeyMatchesOutput refuses the job if earlier runs with the same bookmark key wrote to a different output. The

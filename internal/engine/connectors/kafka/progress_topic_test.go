@@ -89,15 +89,11 @@ func (c *progressTestCluster) write(writerID string) error {
 	return to.Commit(c.ctx, sinktest.TextResults("a"), []byte("1"))
 }
 
-func (c *progressTestCluster) newBookmarks() sink.BookmarkCommitter {
-	return sink.BookmarkCommitter{Store: store.NewMemory(), NewSink: func(*workpb.JobContext) sink.Sink {
-		return &Sink{Spec: c.spec, BookmarkPrefix: "b", IsFiniteJob: true}
-	}}
-}
-
 // runIncrementalJob commits one message with a bookmark in a new store.
 func (c *progressTestCluster) runIncrementalJob(to *pb.Sink) sink.BookmarkCommitter {
-	bookmarks := c.newBookmarks()
+	bookmarks := sink.BookmarkCommitter{Store: store.NewMemory(), NewSink: func(*workpb.JobContext) sink.Sink {
+		return &Sink{Spec: c.spec, BookmarkPrefix: "b", IsFiniteJob: true}
+	}}
 	job := must.Get(sinktest.PlanIncrementalJob(c.ctx, bookmarks, to))
 	must.OK(c.t, sinktest.ApplyCommit(c.ctx, bookmarks, job, []byte("a\n")))
 	return bookmarks
@@ -210,42 +206,16 @@ func TestProgressTopic_LostMarkerDoesNotRestartIncrementalJob(t *testing.T) {
 		"deleted": func(c *progressTestCluster) { must.OK(c.t, c.DeleteTopic(progressTopic)) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			withProgressTestCluster(t, 2, func(c *progressTestCluster) {
+			withProgressTestCluster(t, 1, func(c *progressTestCluster) {
 				to := &pb.Sink{Kafka: c.spec}
 				bookmarks := c.runIncrementalJob(to)
 				lose(c)
-				for _, brokers := range [][]string{c.spec.Brokers, c.spec.Brokers[1:]} {
-					c.spec.Brokers = brokers
-					if got := sinktest.NextCommitOrNoteKind(c.ctx, bookmarks, to); got != "topic_bookmark" {
-						c.t.Errorf("with the brokers %v: got %s, want the note topic_bookmark", brokers, got)
-					}
+				if got := sinktest.NextCommitOrNoteKind(c.ctx, bookmarks, to); got != "topic_bookmark" {
+					c.t.Errorf("got %s, want the note topic_bookmark", got)
 				}
 			})
 		})
 	}
-}
-
-// unidentifiedSink makes a job store its bookmark under the output's address, as release 0.1.0 does.
-type unidentifiedSink struct{ *Sink }
-
-func (s unidentifiedSink) ReadMarkers(ctx context.Context) (sink.BookmarkMarkers, error) {
-	markers, err := s.Sink.ReadMarkers(ctx)
-	markers.OutputID = ""
-	return markers, err
-}
-
-func TestProgressTopic_LostMarkerIsNoticedForBookmarkOfAddress(t *testing.T) {
-	withProgressTestCluster(t, 1, func(c *progressTestCluster) {
-		to := &pb.Sink{Kafka: c.spec}
-		bookmarks := c.newBookmarks()
-		released := bookmarks
-		released.NewSink = func(job *workpb.JobContext) sink.Sink { return unidentifiedSink{bookmarks.NewSink(job).(*Sink)} }
-		job := must.Get(sinktest.PlanIncrementalJob(c.ctx, released, to))
-		must.OK(c.t, sinktest.ApplyCommit(c.ctx, bookmarks, job, []byte("a\n")), c.DeleteTopic(progressTopic))
-		if got := sinktest.NextCommitOrNoteKind(c.ctx, bookmarks, to); got != "topic_bookmark" {
-			c.t.Errorf("got %s, want the note topic_bookmark", got)
-		}
-	})
 }
 
 // Kafka's default is one replica, with which the loss of one broker would stop every job that writes.

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -38,12 +37,8 @@ func (s *Sink) ReadMarkers(ctx context.Context) (sink.BookmarkMarkers, error) {
 	}
 	defer client.Close()
 
-	outputID, err := fetchOutputID(ctx, client, s.Spec.GetTopics()[0])
-	if err != nil {
-		return sink.BookmarkMarkers{}, err
-	}
 	if err := s.resolveTopicAndWriterID(ctx, client, false); errors.Is(err, kerr.UnknownTopicOrPartition) {
-		return sink.BookmarkMarkers{OutputID: outputID}, nil
+		return sink.BookmarkMarkers{}, nil
 	} else if err != nil {
 		return sink.BookmarkMarkers{}, err
 	}
@@ -53,27 +48,13 @@ func (s *Sink) ReadMarkers(ctx context.Context) (sink.BookmarkMarkers, error) {
 		return sink.BookmarkMarkers{}, err
 	}
 	if len(offsets) > 0 {
-		markers, err := sink.ParseOffsetMarkers(offsets)
-		markers.OutputID = outputID
-		return markers, err
+		return sink.ParseOffsetMarkers(offsets)
 	}
 
 	// The marker isn't stored with the messages, so it can vanish without them.
 	partitions, err := ListPartitions(ctx, client, s.Spec)
 	hasBeenWritten := slices.ContainsFunc(partitions, func(p *workpb.Partition) bool { return mayHaveHadMessages(ctx, client, p) })
-	return sink.BookmarkMarkers{MayHaveLostMarker: hasBeenWritten, OutputID: outputID}, err
-}
-
-// fetchOutputID returns a name for a topic that doesn't depend on the brokers' addresses, or "" if the cluster has no ID.
-// The topic's own ID won't do, because a job's first run may create the topic.
-func fetchOutputID(ctx context.Context, client *kgo.Client, topic string) (string, error) {
-	metadata, err := retryDuringFailover(ctx, isFailoverError, func() (kadm.Metadata, error) {
-		return kadm.NewClient(client).BrokerMetadata(ctx)
-	})
-	if err != nil || metadata.Cluster == "" {
-		return "", err
-	}
-	return "kafka " + metadata.Cluster + " " + topic, nil
+	return sink.BookmarkMarkers{MayHaveLostMarker: hasBeenWritten}, err
 }
 
 // mayHaveHadMessages reports whether a partition may ever have had a committed message. Aborted transactions use up

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -110,14 +111,14 @@ func checkProgressTopicCompacted(ctx context.Context, client *kgo.Client, startO
 	return nil
 }
 
-// fetchTopicSetting returns one value of a topic's configuration, or "" if the user may not read it.
+// fetchTopicSetting returns one value of a topic's configuration, or "" if the brokers don't reveal it.
 func fetchTopicSetting(ctx context.Context, client *kgo.Client, topic, key string) (string, error) {
 	described, err := retryDuringFailover(ctx, isFailoverError, func() (kadm.ResourceConfig, error) {
 		topics, err := kadm.NewClient(client).DescribeTopicConfigs(ctx, topic)
 		described, missingErr := topics.On(topic, nil)
 		return described, cmp.Or(err, missingErr, described.Err)
 	})
-	if _, isDenied := errors.AsType[*kadm.AuthError](err); err != nil && !isDenied {
+	if err != nil && !meansHiddenConfig(err) {
 		return "", fmt.Errorf("read %s of the topic %s: %w", key, topic, err)
 	}
 	for _, config := range described.Configs {
@@ -126,4 +127,11 @@ func fetchTopicSetting(ctx context.Context, client *kgo.Client, topic, key strin
 		}
 	}
 	return "", nil
+}
+
+// meansHiddenConfig reports whether the user may not read a configuration, or the service has no request for that.
+func meansHiddenConfig(err error) bool {
+	_, isDenied := errors.AsType[*kadm.AuthError](err)
+	// The client doesn't export its error for a request that the brokers don't advertise.
+	return isDenied || errors.Is(err, kerr.UnsupportedVersion) || strings.Contains(err.Error(), "broker is too old")
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/kversion"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -34,11 +35,12 @@ type progressTestCluster struct {
 	spec *pb.Kafka
 }
 
-func withProgressTestCluster(t *testing.T, brokers int, test func(*progressTestCluster)) {
+func withProgressTestCluster(t *testing.T, brokers int, test func(*progressTestCluster), options ...kfake.Opt) {
 	synctest.Test(t, func(t *testing.T) {
 		network := &kfake.VirtualNetwork{}
 		ports := []int{9092, 9093, 9094, 9095}[:brokers]
-		fake := must.Get(kfake.NewCluster(kfake.Ports(ports...), kfake.ListenFn(network.Listen), kfake.SeedTopics(1, "t")))
+		options = append(options, kfake.Ports(ports...), kfake.ListenFn(network.Listen), kfake.SeedTopics(1, "t"))
+		fake := must.Get(kfake.NewCluster(options...))
 		defer fake.Close()
 		defer func(dial func(context.Context, string, string) (net.Conn, error)) { Dial = dial }(Dial)
 		Dial = network.DialContext
@@ -127,6 +129,12 @@ func TestProgressTopic_WithHiddenConfigRefusedAfterFirstLoss(t *testing.T) {
 		c.expireProgress()
 		c.wantRefusal(c.write("job"))
 	})
+}
+
+func TestProgressTopic_WorksWithServiceThatDescribesNoConfigs(t *testing.T) {
+	versions := kversion.Stable()
+	versions.SetMaxKeyVersion(kmsg.DescribeConfigs.Int16(), -1)
+	withProgressTestCluster(t, 1, func(c *progressTestCluster) { must.OK(c.t, c.write("job")) }, kfake.MaxVersions(versions))
 }
 
 func TestProgressTopic_OnlyDenialHidesConfig(t *testing.T) {

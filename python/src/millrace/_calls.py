@@ -62,7 +62,7 @@ _FINAL_TRANSPORT_CODES = {
     grpc.StatusCode.PERMISSION_DENIED: "FORBIDDEN",
     grpc.StatusCode.UNIMPLEMENTED: "INVALID",
 }
-# Envoy's own timeouts have these messages, and may have the code DEADLINE_EXCEEDED although the caller has time left.
+# Envoy's own timeouts have these messages. Their code may be DEADLINE_EXCEEDED while the caller has time.
 _ENVOY_TIMEOUT_MESSAGES = ("stream timeout", "upstream request timeout")
 # The binary's errors that waiting doesn't cure, such as a refused or an expired certificate.
 _FINAL_LOOKUP_CODES = ("FORBIDDEN", "INVALID", "FAILED")

@@ -247,7 +247,7 @@ shows '^hello$' millrace submit --wait --quiet --label pool=big --command 'echo 
 
 step "the attacks on the sandbox, in a restricted pod"
 mkdir -p attacks/usr/bin
-install "$2" $(type -P chmod ln mkfifo setsid touch perl) attacks/usr/bin
+install "$2" $(type -P chmod flock ln mkfifo setsid touch yes perl) attacks/usr/bin
 cp -r --parents /usr/lib/*/perl-base attacks
 # ldd fails for a static binary.
 { ldd attacks/usr/bin/* 2>/dev/null || true; } | sed -n 's|.*=> \(/\S*\) (.*|\1|p' | sort -u |

@@ -113,7 +113,8 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 	})
 
 	from, to := &kafka.StreamSource{Spec: &pb.Kafka{Brokers: cluster.ListenAddrs(), Topics: []string{"t"}}, MayBeJSON: true}, &flakyTable{random: rand.New(rand.NewPCG(1, 1))}
-	follow := &pb.Follow{Latency: durationpb.New(2 * time.Second)} // a high latency keeps the number of epochs low
+	// A high latency keeps the number of epochs low. The outage must last longer than the idle time.
+	follow := &pb.Follow{Latency: durationpb.New(2 * time.Second), Idle: durationpb.New(5 * time.Second)}
 	step := planStream(t, &workpb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", follow, from, stream.Deps{
 		CheckpointInterval: 40 * time.Second,
 		OpenSource:         func(context.Context) (sources.Source, error) { return from, nil },

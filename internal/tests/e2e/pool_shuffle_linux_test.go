@@ -68,21 +68,33 @@ func TestPool_ShuffleBypassesCoordinator(t *testing.T) {
 	}
 }
 
+// A port that drops packets is noticed only when a connection times out. Speculative attempts can finish a whole job
+// before then, without the store, so the test allows two such jobs. It then checks the job that notices, and the next.
 func TestPool_ShuffleUsesStoreForClosedPort(t *testing.T) {
 	s := newSlowLinkCluster(t, 4, "none")
 	s.closePorts("n2")
 	up := s.startPool()
-	for range 2 {
+	migrations := func() int { return strings.Count(up.log.String(), "which moves them to the store") }
+	for checked, unaware := 0, 0; checked < 2; {
 		log, received, _ := s.sortAndMeasure("submit", "--wait")
+		if strings.Contains(log, "started again") {
+			t.Error("the job has started again")
+		}
+		if migrations() == 0 && unaware < 2 {
+			unaware++
+			continue
+		}
+
+		checked++
 		var exchanged int64
 		for _, node := range s.nodes {
 			exchanged += received[node]
 		}
-		if strings.Contains(log, "started again") || received["head"] < exchanged/20 || received["head"] > exchanged*3/4 {
+		if received["head"] < exchanged/20 || received["head"] > exchanged*3/4 {
 			t.Errorf("the coordinator has received %d of %d bytes, which is not the part of one worker", received["head"], exchanged)
 		}
 	}
-	if n := strings.Count(up.log.String(), "which moves them to the store"); n != 1 {
+	if n := migrations(); n != 1 {
 		t.Errorf("there were %d migrations, want 1\n%s", n, up.log)
 	}
 }

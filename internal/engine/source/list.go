@@ -374,9 +374,7 @@ func (w *fileWalker) listPathOrPattern(entry, joinedPath string) (paths []string
 		err = RecordIOError(w.ctx, unreadablePathError(entry, statErr))
 	default: // nothing exists at this path, although a commit in progress may be about to create it
 		w.commits.addFolderAndParents(filepath.Dir(path))
-		// Anything but a link has appeared only since the first look, as a log does while it is rotated.
-		link, lstatErr := w.roots.Lstat(path)
-		isBrokenLink := lstatErr == nil && link.Mode()&fs.ModeSymlink != 0
+		isBrokenLink := w.isBrokenLink(path)
 		if isBrokenLink && w.onBrokenSymlink != nil {
 			w.onBrokenSymlink(path)
 		} else if isBrokenLink {

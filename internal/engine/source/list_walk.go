@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -88,6 +89,16 @@ func (w *fileWalker) addGlobMatches(entry, pattern string) error {
 	slices.SortFunc(w.files, compareInWalkOrder)
 	w.files = slices.Compact(w.files)
 	return nil
+}
+
+// isBrokenLink reports whether a path is a link without a target. It looks for the target last, because a file or a
+// working link may have appeared since the caller found nothing there, as a log does while it is rotated.
+func (w *fileWalker) isBrokenLink(path string) bool {
+	if link, err := w.roots.Lstat(path); err != nil || link.Mode()&fs.ModeSymlink == 0 {
+		return false
+	}
+	_, err := w.roots.Stat(path)
+	return err != nil
 }
 
 // addMatchingFiles adds the files below path that match parts, the remaining elements of a pattern. If parts is empty,

@@ -45,11 +45,17 @@ func (f *testFunction) newBatchWithPolicy(rules processor.CallPolicy) *testBatch
 	}
 	b.stepAttempt = b.newAttempt()
 	b.stepAttempt.Calls, b.stepAttempt.MaySkipBadRecords, b.stepAttempt.IsSplittable = processor.NewCallTracker(rules), f.maxBadRecords > 0, true
+	var lastLine []byte // onLog gets single lines, however the pipe has joined or cut them
 	b.stepAttempt.Log = func(text []byte) {
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		b.log.Write(text)
-		b.onLog(string(text))
+		for _, c := range text {
+			if lastLine = append(lastLine, c); c == '\n' {
+				b.onLog(string(lastLine))
+				lastLine = nil
+			}
+		}
 	}
 	return b
 }

@@ -29,7 +29,7 @@ func TestRelease_EachPackageRunsReadme(t *testing.T) {
 			w := newParallelEnv(t, nil)
 			w.copyTracked("README.md", "examples", "scripts/demo")
 			tools := t.TempDir()
-			for _, tool := range strings.Fields("awk bash cat cp diff dirname dpkg-deb grep gzip mkdir mktemp mv python3 rm sed sh sha256sum sleep tail tar uname") {
+			for _, tool := range strings.Fields("awk bash cat cp diff dirname dpkg-deb echo grep gzip mkdir mktemp mv python3 rm sed sh sha256sum sleep tail tar uname") {
 				path, err := exec.LookPath(tool)
 				if tool == "python3" { // a version manager's wrapper script would need more tools
 					path = realPython(t)

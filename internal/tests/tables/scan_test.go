@@ -147,6 +147,9 @@ func (r *readComparison) testReadFromBucket(u *testUser) {
 		}))
 	}
 	b.PutAll(objects)
+	// This copy of a catalog's metadata must stay the newest file, or its version hint would be refused as stale.
+	const hinted = "evolved/metadata/v1.metadata.json"
+	b.PutAll(map[string]string{hinted: objects[hinted]})
 
 	for _, name := range tables {
 		b.ResetRequests()

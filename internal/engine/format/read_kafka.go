@@ -26,14 +26,14 @@ const (
 	TombstoneColumn = "kafka_tombstone"
 )
 
-var kafkaMetadataColumns = []*workpb.Column{
-	{Name: KafkaKeyColumn, Type: "VARCHAR"}, {Name: KafkaTimeColumn, Type: textreader.TimestampTZ}, {Name: KafkaTopicColumn, Type: "VARCHAR"},
-	{Name: KafkaPartitionColumn, Type: "BIGINT"}, {Name: KafkaOffsetColumn, Type: "BIGINT"}, {Name: KafkaHeadersColumn, Type: "MAP(VARCHAR, VARCHAR)"},
-	{Name: TombstoneColumn, Type: "BOOLEAN"},
+// KafkaMetadataColumns returns the columns that describe a Kafka message. The caller may change them.
+func KafkaMetadataColumns() []*workpb.Column {
+	return []*workpb.Column{
+		{Name: KafkaKeyColumn, Type: "VARCHAR"}, {Name: KafkaTimeColumn, Type: textreader.TimestampTZ}, {Name: KafkaTopicColumn, Type: "VARCHAR"},
+		{Name: KafkaPartitionColumn, Type: "BIGINT"}, {Name: KafkaOffsetColumn, Type: "BIGINT"}, {Name: KafkaHeadersColumn, Type: "MAP(VARCHAR, VARCHAR)"},
+		{Name: TombstoneColumn, Type: "BOOLEAN"},
+	}
 }
-
-// KafkaMetadataColumns returns the columns that describe a Kafka message.
-func KafkaMetadataColumns() []*workpb.Column { return slices.Clone(kafkaMetadataColumns) }
 
 func hasKafkaMessages(part processor.Part) bool {
 	return len(part.Messages) > 0 || part.FetchMessages != nil
@@ -41,7 +41,7 @@ func hasKafkaMessages(part processor.Part) bool {
 
 // KafkaMetadataNames returns the names of the given columns that describe a Kafka message (see KafkaMetadataColumns).
 func KafkaMetadataNames(columns []*workpb.Column) (names []string) {
-	for _, c := range kafkaMetadataColumns {
+	for _, c := range KafkaMetadataColumns() {
 		if FindColumn(columns, c.GetName()) != nil {
 			names = append(names, c.GetName())
 		}

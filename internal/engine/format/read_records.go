@@ -19,9 +19,10 @@ import (
 )
 
 // LineColumns returns the columns of an input that is read as lines. SELECT * returns only the first column.
-func LineColumns() []*workpb.Column { return lineColumns }
-
-var lineColumns = []*workpb.Column{{Name: "line", Type: "VARCHAR"}, {Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
+// The caller may change them.
+func LineColumns() []*workpb.Column {
+	return []*workpb.Column{{Name: "line", Type: "VARCHAR"}, {Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
+}
 
 var newline = []byte{'\n'}
 
@@ -89,7 +90,7 @@ func ReadInputRecords(ctx context.Context, a *processor.Attempt, in processor.In
 		}
 
 		if in.Format == pb.Format_FORMAT_LINES {
-			columns = lineColumns
+			columns = LineColumns()
 		}
 		if isEmpty {
 			yield(processor.NewEmptyBatch(ToArrowSchema(columns)), nil)
@@ -105,7 +106,7 @@ func readPartRecords(ctx context.Context, in processor.Input, part processor.Par
 	}
 	if in.Format == pb.Format_FORMAT_LINES {
 		in.Parts = []processor.Part{part}
-		return DecodeText(ctx, in, ReadRequest{Columns: lineColumns, OnBadRecord: skip})
+		return DecodeText(ctx, in, ReadRequest{Columns: LineColumns(), OnBadRecord: skip})
 	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		yield(nil, processor.Fatal("the plan gives %s text to a step that needs records", jobspec.EnumShortName(in.Format)))

@@ -269,3 +269,13 @@ func TestSQLTypeName_RoundTripsThroughArrow(t *testing.T) {
 		t.Errorf("got %s", got)
 	}
 }
+
+// Planning edits the columns of an input, and a worker plans several jobs at once.
+func TestBuiltInColumns_AreNotShared(t *testing.T) {
+	for _, columns := range []func() []*workpb.Column{LineColumns, KafkaMetadataColumns} {
+		columns()[0].Type = "DATE"
+		if got := columns()[0]; got.GetType() != "VARCHAR" {
+			t.Errorf("one caller has changed the column of the next to %v", got)
+		}
+	}
+}

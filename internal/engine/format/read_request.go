@@ -108,7 +108,7 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOpt
 		} else if sqlname.Equal(c.Name, "offset") && !slices.ContainsFunc(in.Parts, hasPartitionFolder(c.Name)) {
 			c.Source = textreader.SourceOffset
 			c.Type = "BIGINT"
-		} else if found := FindColumn(kafkaMetadataColumns, c.Name); found != nil && slices.ContainsFunc(in.Parts, hasKafkaMessages) {
+		} else if found := FindColumn(KafkaMetadataColumns(), c.Name); found != nil && slices.ContainsFunc(in.Parts, hasKafkaMessages) {
 			c.Source = textreader.SourceEnvelope
 			c.SourceKey = found.GetName()
 		}
@@ -121,7 +121,7 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOpt
 // metadata.
 func columnsInText(in processor.Input) []*workpb.Column {
 	if in.Format == pb.Format_FORMAT_LINES {
-		return lineColumns[:1]
+		return LineColumns()[:1]
 	}
 	return in.Columns
 }

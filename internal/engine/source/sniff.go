@@ -453,18 +453,22 @@ func (s *sniffer) readContentPrefix(f *workpb.Fragment, buffer []byte, size int6
 	defer file.Close()
 
 	sizeWithMark := size + int64(len(bom.UTF8))
-	stored := int(min(sizeWithMark, f.GetSizeBytes()))
-	head := slices.Grow(buffer[:0], stored)[:stored]
-	if n, err := file.ReadAt(head, 0); n < len(head) {
-		return nil, cmp.Or(checkUnchanged(file, f), unreadablePathError(f.GetPath(), err))
+	var head []byte
+	if raw || !jobspec.IsCompressed(f.GetCompression()) { // otherwise, only the decompressor needs the stored bytes
+		stored := int(min(sizeWithMark, f.GetSizeBytes()))
+		head = slices.Grow(buffer[:0], stored)[:stored]
+		if n, err := file.ReadAt(head, 0); n < len(head) {
+			return nil, cmp.Or(checkUnchanged(file, f), unreadablePathError(f.GetPath(), err))
+		}
+
+		found := detectCompression(head)
+		named, _ := jobspec.CutCompressionSuffix(location.WithoutQuery(f.GetPath()))
+		if found == pb.Compression_COMPRESSION_NONE && len(head) > 0 {
+			found = cmp.Or(named, found) // trust the name over the content; reading will then report the mismatch
+		}
+		f.Compression = cmp.Or(s.source.GetCompression(), found)
 	}
 
-	found := detectCompression(head)
-	named, _ := jobspec.CutCompressionSuffix(location.WithoutQuery(f.GetPath()))
-	if found == pb.Compression_COMPRESSION_NONE && len(head) > 0 {
-		found = cmp.Or(named, found) // trust the name over the content; reading will then report the mismatch
-	}
-	f.Compression = cmp.Or(s.source.GetCompression(), found)
 	decodes := !raw && (f.Numbered || needsTranscoding(s.source))
 	if f.Compression != pb.Compression_COMPRESSION_NONE || decodes {
 		content, err := openDecompressor(s.ctx, f, s.options)

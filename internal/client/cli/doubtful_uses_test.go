@@ -145,6 +145,33 @@ func TestDoubtfulColumns_ExistingPostgresTable(t *testing.T) {
 	w.want(w.run("", "run", "SELECT month FROM input WHERE sales = 20", url+"?table=texts"), 0, "month\n02/01/2026\n")
 }
 
+func TestDoubtfulColumns_SumsMatchThoseOfNumbers(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, map[string]string{"a.csv": "k,v,n\nx,3.10,1\nx,3.1,1\ny,2,3\ny,,3\n"})
+	w.wantDoubtError(w.run("", "run", "SELECT sum(COLUMNS('v|n')) FROM input", "a.csv"), "v") // a cast would round n
+	for _, query := range []string{
+		"PIVOT input ON k USING sum(CASE WHEN n < 3 THEN v END), avg(v) GROUP BY n ORDER BY n",
+		"PIVOT input ON k USING sum(v), avg(v) GROUP BY n ORDER BY n",
+		"PIVOT input ON k USING sum(v) GROUP BY n ORDER BY n",
+	} {
+		w.want(w.run("", "run", query, "a.csv"), 0, w.run("", "run", query, "a.csv", "--types", "v DOUBLE").stdout)
+	}
+}
+
+func TestDoubtfulColumns_SumRefusesOverflowAfterSample(t *testing.T) {
+	skipWithoutSQL(t)
+	versions := "k,v\nx,3.10\nx,3.1\n" + strings.Repeat("x,1\n", 600_000)
+	w := newInProcessWorkspace(t, map[string]string{
+		"large.csv": versions + "y,1e400\n", "negative.csv": versions + "y,-1E+999\n", "infinite.csv": versions + "y,inf\n",
+	})
+	w.want(w.run("", "run", "SELECT sum(v) FROM input", "large.csv"), 1, "", "1e400 is too large for a DOUBLE", "filter it out")
+	w.want(w.run("", "run", "SELECT round(sum(v), 1) AS s FROM input WHERE v <> '1e400'", "large.csv"), 0, "s\n600006.2\n")
+	w.want(w.run("", "run", "SELECT sum(CASE WHEN k = 'y' THEN v END) FROM input", "large.csv"), 1, "", "1e400 is too large")
+	w.want(w.run("", "run", "SELECT DISTINCT avg(v) OVER (PARTITION BY k) FROM input", "negative.csv"), 1, "", "-1E+999 is too large")
+	w.want(w.run("", "run", "SELECT round(sum(v) FILTER (k = 'x'), 1) AS s FROM input", "infinite.csv"), 0, "s\n600006.2\n")
+	w.want(w.run("", "run", "SELECT sum(v) FROM input", "infinite.csv"), 0, "sum(v)\ninf\n")
+}
+
 func TestDoubtfulColumns_SumDoesNotHideOtherUsesOfProgramOutput(t *testing.T) {
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"a.csv": "price,v\n9.5,3.9\n10.25,3.10\nN/A,3.1\n"})

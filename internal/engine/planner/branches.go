@@ -35,6 +35,8 @@ type nodeOutput struct {
 	hidesBatchBoundaries bool
 	// doubtfulColumns are the columns of a stage's records that hold the text of an input's doubtful column.
 	doubtfulColumns []doubtfulCopy
+	// tracedNames are columns of the stage's records that sqlsplit.UnknownColumn doesn't stand for.
+	tracedNames []string
 	// programOutput is set for a query whose input comes from the undeclared columns of a program.
 	programOutput *workpb.Printed
 }

@@ -32,7 +32,9 @@ type inputColumn struct{ table, name string }
 
 // doubtfulCopy is a column of a node's records that holds the text of an input's doubtful column.
 type doubtfulCopy struct {
-	name   string
+	name string
+	// field is set if only this field of the column's STRUCT holds the text.
+	field  string
 	origin inputColumn
 	doubt  sqlsplit.Doubt
 }
@@ -40,7 +42,7 @@ type doubtfulCopy struct {
 // findDoubtfulUse implements infer.Request.FindDoubtfulUse with the uses that earlier tries have recorded. It leaves the
 // other columns to the builder.
 func (p *planner) findDoubtfulUse(in *input, column string, doubt sqlsplit.Doubt) sqlsplit.Use {
-	c := doubtfulCopy{column, inputColumn{in.tableName, column}, doubt}
+	c := doubtfulCopy{name: column, origin: inputColumn{in.tableName, column}, doubt: doubt}
 	if p.doubtfulUses[c.origin] == sqlsplit.UsedAsText && !slices.Contains(in.doubtfulColumns, c) {
 		in.doubtfulColumns = append(in.doubtfulColumns, c)
 	}
@@ -84,7 +86,7 @@ func (b *stageBuilder) traceQueryDoubts(ctx context.Context, query string) (_ st
 	addTable := func(name string, n *jobNode) {
 		for _, c := range b.doubtfulColumnsOf(n) {
 			copies = append(copies, c)
-			doubtful = append(doubtful, sqlsplit.DoubtfulColumn{Table: name, Name: c.name, Doubt: c.doubt})
+			doubtful = append(doubtful, sqlsplit.DoubtfulColumn{Table: name, Name: c.name, Field: c.field, Doubt: c.doubt})
 		}
 	}
 	addTable("", b.inputNode)
@@ -125,9 +127,10 @@ func (b *stageBuilder) traceQueryDoubts(ctx context.Context, query string) (_ st
 			return "", nil, err
 		}
 	}
-	for name, indexes := range trace.CopiesByResult {
+	b.node.tracedNames = trace.ResultNames
+	for part, indexes := range trace.CopiesByResult {
 		for _, c := range pick(indexes) {
-			c.name = name
+			c.name, c.field = part.Name, part.Field
 			if !slices.Contains(b.node.doubtfulColumns, c) {
 				b.node.doubtfulColumns = append(b.node.doubtfulColumns, c)
 			}
@@ -142,10 +145,11 @@ func (b *stageBuilder) traceQueryDoubts(ctx context.Context, query string) (_ st
 func (b *stageBuilder) tracePythonDoubts(o *pb.PythonOptions) error {
 	var arguments []doubtfulCopy
 	for _, c := range b.doubtfulColumnsOf(b.inputNode) {
-		if len(o.GetInputs()) == 0 || slices.Contains(o.GetInputs(), c.name) {
+		if len(o.GetInputs()) == 0 || slices.Contains(o.GetInputs(), c.name) || c.name == sqlsplit.UnknownColumn {
 			arguments = append(arguments, c)
 		}
-		if jobspec.PassesRecordsThrough(o) && !sqlname.Equal(c.name, o.GetColumn()) {
+		isReplaced := o.GetColumn() != "" && sqlname.Equal(c.name, o.GetColumn())
+		if jobspec.PassesRecordsThrough(o) && !isReplaced {
 			b.node.doubtfulColumns = append(b.node.doubtfulColumns, c)
 		}
 	}
@@ -164,11 +168,29 @@ func (b *stageBuilder) tracePythonDoubts(o *pb.PythonOptions) error {
 	})
 }
 
+// checkLoopKeepsDoubts stops a loop whose round moves a doubtful text into another column of the state. The round is
+// planned only once, so its next run could compute with that column unnoticed.
+func (p *planner) checkLoopKeepsDoubts(state, result *jobNode) error {
+	return p.recordValueUses(result.doubtfulColumns, func(c doubtfulCopy) sqlsplit.Use {
+		isSamePlace := func(s doubtfulCopy) bool { return sqlname.Equal(s.name, c.name) && sqlname.Equal(s.field, c.field) }
+		if slices.ContainsFunc(state.doubtfulColumns, isSamePlace) {
+			return sqlsplit.UsedAsText
+		}
+		return sqlsplit.Computed
+	})
+}
+
 // checkDoubtsFit checks the doubtful columns of a node whose records are converted to the given columns, such as the
 // fields of a Go struct. A target that holds numbers shows that a column's values aren't versions.
 func (p *planner) checkDoubtsFit(n *jobNode, targets []*workpb.Column) error {
+	mayConvertUnknown := slices.ContainsFunc(targets, func(c *workpb.Column) bool {
+		isKnown := slices.ContainsFunc(n.tracedNames, func(name string) bool { return sqlname.Equal(name, c.GetName()) })
+		return !isKnown && (sqltype.IsNumber(c.GetType()) || isDateOrTimestamp(c.GetType()))
+	})
 	return p.recordValueUses(p.doubtfulColumnsOf(n), func(c doubtfulCopy) sqlsplit.Use {
 		switch typ := format.FindColumn(targets, c.name).GetType(); {
+		case c.name == sqlsplit.UnknownColumn && mayConvertUnknown:
+			return sqlsplit.Computed
 		case sqltype.IsNumber(typ) && c.doubt == sqlsplit.DoubtfulVersion:
 			return sqlsplit.ReadAsNumber
 		case sqltype.IsNumber(typ), isDateOrTimestamp(typ) && c.doubt != sqlsplit.UnconvertedDate:

@@ -103,9 +103,9 @@ func (p *planner) traceProgramColumns(ctx context.Context, queries []string, col
 		earlierCopies, earlierOrigins := copies, origins
 		copies, origins = nil, nil
 		input = split.ResultColumns
-		for name, indexes := range trace.CopiesByResult {
+		for part, indexes := range trace.CopiesByResult {
 			for _, i := range indexes {
-				copies = append(copies, sqlsplit.DoubtfulColumn{Name: name, Doubt: earlierCopies[i].Doubt})
+				copies = append(copies, sqlsplit.DoubtfulColumn{Name: part.Name, Field: part.Field, Doubt: earlierCopies[i].Doubt})
 				origins = append(origins, earlierOrigins[i])
 			}
 		}

@@ -40,6 +40,9 @@ func (b *stageBuilder) addLoop(ctx context.Context, n *jobNode) error {
 		return processor.Fatal("stage %s: the state begins as (%s), but a round returns (%s): give both the same columns in the same order, "+
 			"and CAST them to the same types", n.name, first, next)
 	}
+	if err := b.checkLoopKeepsDoubts(n, result); err != nil {
+		return err
+	}
 
 	step := &workpb.RepeatStep{
 		First: before + 1, Before: before, After: uint32(len(b.stages)),

@@ -110,9 +110,10 @@ func randomExactFloat(r *rand.Rand, _ int) string {
 	return strconv.FormatFloat(float64(r.IntN(800)-400)/4, 'f', -1, 64)
 }
 
+// randomMostlyInteger avoids values such as n/a and 1e3, because they make a column doubtful, so that jobs can't sort it.
 func randomMostlyInteger(r *rand.Rand, _ int) string {
 	if r.IntN(40) == 0 {
-		return pickRandom(r, "n/a", "1.5", "1e3", "true")
+		return pickRandom(r, "many", "1.5", "12a", "true")
 	}
 	return strconv.Itoa(r.IntN(100))
 }

@@ -142,6 +142,7 @@ func TestNumbers_MismatchSuggestsWiderType(t *testing.T) {
 		{"BIGINT", "1", "01220", "VARCHAR"},
 		{"DOUBLE", "1", "01.5", "VARCHAR"},
 		{"BIGINT", "1", "0x1F", ""},
+		{"BIGINT", "1", "1e400", ""},
 		{"DOUBLE", "1", "1e400", ""},
 		{"BOOLEAN", "true", "2", ""},
 	} {

@@ -390,6 +390,7 @@ func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
 	}
 
 	types, fraction := (&Dialect{Format: b.options.Format}).candidateNumberTypes(bytes.TrimPrefix(value, []byte("+")))
+	mayBeCode := n.hasUnsignedIntExponent && types != 0 && b.options.Format != JSON // 1e5, but not 1e400, which overflows
 	switch {
 	case types == typeNumberAsText && fraction && b.options.Format != JSON: // no numeric type keeps all digits
 		return "VARCHAR"
@@ -397,7 +398,7 @@ func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
 	case b.kind == kindFloat && b.column.IsTypeInferred && ok && n.isInteger && types&typeDouble == 0:
 		return WidestDecimalType
 	case b.kind != kindInteger: // the remaining cases widen only integer columns
-	case n.hasUnsignedIntExponent && b.column.IsTypeInferred && b.options.Format != JSON: // 1e5 may be a code
+	case mayBeCode && b.column.IsTypeInferred:
 		return "VARCHAR"
 	case types&typeBigint != 0 && b.sqlType != "UBIGINT":
 		return "BIGINT"

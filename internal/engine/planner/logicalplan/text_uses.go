@@ -58,9 +58,10 @@ func (p *Plan) TextUses() *ColumnUses {
 }
 
 // CopiesInResultColumn marks as TextCopied the columns whose values can appear unchanged in a column of the result.
-func (p *Plan) CopiesInResultColumn(index int) *ColumnUses {
+// With field names, it considers only that field within the result column's STRUCT.
+func (p *Plan) CopiesInResultColumn(index int, fields ...string) *ColumnUses {
 	u := p.newTextTrace(tracesCopiedText)
-	u.traceColumn(p.root.outputColumns[index], fieldUse{text: TextCopied})
+	u.traceColumn(p.root.outputColumns[index], fieldUse{path: newFieldPath(fields...), text: TextCopied})
 	return u
 }
 
@@ -73,11 +74,13 @@ func (p *Plan) newTextTrace(tracing textTracing) *ColumnUses {
 	return u
 }
 
-// TextUse returns the TextUse of a table's column.
-func (u *ColumnUses) TextUse(table, column int) (use TextUse) {
+// TextUse returns the TextUse of a table's column, or of a field within the column's STRUCT.
+func (u *ColumnUses) TextUse(table, column int, fields ...string) (use TextUse) {
 	if ids := u.plan.columnsByTable[table]; column < len(ids) {
 		for _, d := range u.usesByColumn[ids[column]] {
-			use |= d.text
+			if d.path.overlaps(newFieldPath(fields...)) {
+				use |= d.text
+			}
 		}
 	}
 	return use
@@ -202,7 +205,12 @@ func (u *ColumnUses) argumentUse(call jsonObject, index int, in []columnID, use 
 			use.path = newFieldPath(names[position-1]) + use.path
 		}
 		return use
-	case slices.Contains(carryingFunctions, name), isNested && holdsText(call):
+	case slices.Contains(carryingFunctions, name):
+		return use
+	case isNested && holdsText(call):
+		if len(structFieldNames(objectsField(call, "children")[index])) > 0 {
+			use.path = "" // a call such as s['a'] has other fields than its argument
+		}
 		return use
 	}
 	return fieldUse{}

@@ -2,16 +2,12 @@ package sqlsplit
 
 import (
 	"context"
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/format/textreader"
-	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -26,9 +22,20 @@ import (
 // DoubtfulColumn is a column of a query's table that holds text with two readings.
 type DoubtfulColumn struct {
 	// Table is the name of one of the job's tables, or empty for the query's input.
-	Table, Name string
-	Doubt       Doubt
+	Table string
+	// Name is the column's name, or UnknownColumn.
+	Name string
+	// Field is set if the column is a STRUCT, and only this field holds the text.
+	Field string
+	Doubt Doubt
 }
+
+// ResultPart is a column of a query's result, or one field of it. Its members are those of DoubtfulColumn.
+type ResultPart struct{ Name, Field string }
+
+// UnknownColumn stands for the columns of a dynamic PIVOT, whose names are unknown until the job runs. Their text can't
+// be followed any further, so whatever reads their table counts as computing with them.
+const UnknownColumn = ""
 
 // DoubtTrace says what a query does with its doubtful columns, which it identifies by their indexes.
 type DoubtTrace struct {
@@ -43,8 +50,10 @@ type DoubtTrace struct {
 	// Suspected lists the columns that count as Computed if the query is valid. It is set if the query can't be
 	// analyzed, which is usually because it has an error of its own.
 	Suspected []int
-	// CopiesByResult lists the columns whose text can appear in a column of the result, by the name of that column.
-	CopiesByResult map[string][]int
+	// CopiesByResult lists the columns whose text can appear in each part of the result.
+	CopiesByResult map[ResultPart][]int
+	// ResultNames lists columns that the result has, and that UnknownColumn therefore doesn't stand for.
+	ResultNames []string
 }
 
 // doubtTracer holds the state of TraceDoubts.
@@ -63,9 +72,14 @@ func TraceDoubts(
 ) (*DoubtTrace, error) {
 	t := &doubtTracer{splitter: &splitter{querier: q, input: in}, tables: map[string][]*workpb.Column{}, doubtful: doubtful}
 	maps.Copy(t.tables, tables)
-	trace := &DoubtTrace{Query: query, CopiesByResult: map[string][]int{}}
+	trace := &DoubtTrace{Query: query, CopiesByResult: map[ResultPart][]int{}}
 	if err := t.trace(ctx, trace); err != nil {
 		t.traceByName(ctx, trace)
+	}
+	for i, c := range doubtful {
+		if c.Name == UnknownColumn {
+			trace.Suspected = append(trace.Suspected, i)
+		}
 	}
 	return trace, ctx.Err()
 }
@@ -86,7 +100,7 @@ func (t *doubtTracer) trace(ctx context.Context, trace *DoubtTrace) error {
 			}
 			trace.Query = rewritten
 			trace.Summed = t.findColumnsAtFault(ctx, root)
-			root = withNumericArguments(root, sums)
+			root = withNumericArguments(root, sums, castToDouble)
 			results, bindErr = t.bind(ctx, root, nil)
 		}
 	}
@@ -94,7 +108,10 @@ func (t *doubtTracer) trace(ctx context.Context, trace *DoubtTrace) error {
 		trace.Computed = t.findColumnsAtFault(ctx, root)
 		return bindErr
 	}
-	return t.tracePlan(ctx, root, results, trace)
+	if err := t.tracePlan(ctx, root, results, trace); err != nil {
+		return err
+	}
+	return t.traceInnerPivots(ctx, root, trace)
 }
 
 // parseForBinding returns a tree of the query that bind accepts.
@@ -113,7 +130,15 @@ func (t *doubtTracer) parseForBinding(ctx context.Context, query string) (node, 
 
 	root := queries[len(queries)-1].(node)
 	setDummyPivotValues(root)
+	// Casting a sum or renaming a subquery's table must not rename a column, because later stages find it by its name.
+	mayChange := func(n node) bool { return sumLocation(n) != "" || nodeClass(n) == "SUBQUERY" }
+	if err := t.pinColumnNames(ctx, root, mayChange); err != nil {
+		return nil, err
+	}
 	if len(t.input.Columns) == 0 {
+		if anyNode(root, usesColumnPositions) {
+			return nil, unsplittableError("the order of the input's columns is unknown")
+		}
 		t.input.Columns = t.assumeInputColumns(root)
 	}
 	if err := t.resolveVirtualColumns(ctx, []any{root}); err != nil {
@@ -124,14 +149,44 @@ func (t *doubtTracer) parseForBinding(ctx context.Context, query string) (node, 
 	// Give the tables names that no WITH query has.
 	for _, at := range findNodes(root, isTable) {
 		for name := range t.tables {
-			isMatch := name == "" && isInputTable(at.node) || sameName(name, tableName(at.node))
-			if isMatch && !at.refersToCTE() {
+			if refersToTable(at.node, name) && !at.refersToCTE() {
 				at.node["alias"] = aliasOrName(at.node)
 				at.node["table_name"] = tracedTableName(name)
 			}
 		}
 	}
 	return root, nil
+}
+
+// refersToTable reports whether a table reference has the given name, which is empty for the input.
+func refersToTable(ref node, name string) bool {
+	return name == "" && isInputTable(ref) || sameName(name, tableName(ref))
+}
+
+// pinColumnNames makes a column's default name its alias, if its expression has a node that mayChange accepts.
+func (t *doubtTracer) pinColumnNames(ctx context.Context, root node, mayChange func(node) bool) error {
+	var unnamed []node
+	for n := range allNodes(root) {
+		items := childNodes(n, "select_list")
+		// A PIVOT leaves a single aggregate out of its column names, so an alias would change them.
+		if aggregates := childNodes(n, "aggregates"); len(aggregates) > 1 {
+			items = aggregates
+		}
+		for _, item := range items {
+			if stringField(item, "alias") == "" && anyNode(item, mayChange) && !anyOutsideSubqueries(item, isClass("STAR")) {
+				unnamed = append(unnamed, item)
+			}
+		}
+	}
+
+	names, err := DefaultColumnNames(ctx, t.querier, unnamed)
+	if err != nil {
+		return err
+	}
+	for i, item := range unnamed {
+		setAlias(item, names[i])
+	}
+	return nil
 }
 
 func tracedTableName(name string) string { return "__traced " + foldCase(name) }
@@ -145,12 +200,14 @@ func (t *doubtTracer) assumeInputColumns(root node) (columns []*workpb.Column) {
 		}
 	}
 	for _, c := range t.doubtful {
-		if c.Table == "" {
+		if c.Table == "" && c.Name != UnknownColumn {
 			add(c.Name, "VARCHAR")
 		}
 	}
+	tables := allTableRefs(root)
 	for n := range allNodes(root) {
-		if parts := columnRefParts(n); len(parts) > 0 {
+		isWholeRow := slices.ContainsFunc(tables, func(table node) bool { return sameName(aliasOrName(table), unqualifiedColumnName(n)) })
+		if parts := columnRefParts(n); len(parts) > 0 && !isWholeRow {
 			add(parts[len(parts)-1], untypedNull)
 		}
 	}
@@ -204,168 +261,4 @@ func (t *doubtTracer) findColumnsAtFault(ctx context.Context, root node) (atFaul
 		}
 	}
 	return atFault
-}
-
-// summingFunctions are the aggregates that may read a DoubtfulVersion as a number, because nobody adds up versions.
-var summingFunctions = []string{"sum", "fsum", "kahan_sum", "sumkahan", "avg", "favg", "mean"}
-
-// sumLocation identifies a call of a summing function in every parse tree of a query. It is empty for other nodes.
-func sumLocation(n node) string {
-	if !slices.Contains(summingFunctions, functionName(n)) || len(listField(n, "children")) != 1 {
-		return ""
-	}
-	return fmt.Sprint(n["query_location"])
-}
-
-// findSumsOfVersions returns the locations of the sums that don't bind because their argument is a DoubtfulVersion.
-func (t *doubtTracer) findSumsOfVersions(ctx context.Context, root node) (found []string) {
-	isAny := func(DoubtfulColumn) bool { return true }
-	isNoVersion := func(c DoubtfulColumn) bool { return c.Doubt != DoubtfulVersion }
-	if !slices.ContainsFunc(t.doubtful, func(c DoubtfulColumn) bool { return !isNoVersion(c) }) {
-		return nil
-	}
-
-	var sums []string
-	for n := range allNodes(root) {
-		if at := sumLocation(n); at != "" {
-			sums = append(sums, at)
-		}
-	}
-
-	// Cast the arguments of all sums, and see which casts are needed only as long as the versions are text.
-	allCast := withNumericArguments(root, sums)
-	withVersions, withoutVersions := t.bindError(ctx, allCast, isNoVersion), t.bindError(ctx, allCast, isAny)
-	for i, at := range sums {
-		othersCast := withNumericArguments(root, slices.Delete(slices.Clone(sums), i, i+1))
-		if t.bindError(ctx, othersCast, isNoVersion) != withVersions && t.bindError(ctx, othersCast, isAny) == withoutVersions {
-			found = append(found, at)
-		}
-	}
-	return found
-}
-
-// withNumericArguments returns a copy of a query in which the sums at the given locations cast their argument.
-func withNumericArguments(root node, sums []string) node {
-	root = cloneNode(root)
-	for n := range allNodes(root) {
-		if slices.Contains(sums, sumLocation(n)) {
-			n["children"] = []any{castNode(childNodes(n, "children")[0], "DOUBLE")}
-		}
-	}
-	return root
-}
-
-// rewriteSums is like withNumericArguments, for a query's text. The columns keep their names.
-func (t *doubtTracer) rewriteSums(ctx context.Context, query string, sums []string) (string, error) {
-	root, err := parseQuery(ctx, t.querier, query)
-	if err != nil {
-		return "", err
-	}
-
-	var unnamed []node
-	isRewritten := func(n node) bool { return slices.Contains(sums, sumLocation(n)) }
-	for n := range allNodes(root) {
-		for _, item := range childNodes(n, "select_list") {
-			if stringField(item, "alias") == "" && anyNode(item, isRewritten) && !anyOutsideSubqueries(item, isClass("STAR")) {
-				unnamed = append(unnamed, item)
-			}
-		}
-	}
-	names, err := DefaultColumnNames(ctx, t.querier, unnamed)
-	if err != nil {
-		return "", err
-	}
-	for i, item := range unnamed {
-		setAlias(item, names[i])
-	}
-
-	return printQuery(ctx, t.querier, withNumericArguments(root, sums))
-}
-
-// tracePlan fills in a DoubtTrace for a query that binds, and has the given result.
-func (t *doubtTracer) tracePlan(ctx context.Context, root node, results []*workpb.Column, trace *DoubtTrace) error {
-	root = markExplicitCasts(cloneNode(root))
-	plan, err := t.boundPlan(ctx, root)
-	if err != nil {
-		return err
-	}
-	if plan.ResultColumnCount() != len(results) {
-		return unsplittableError("its result is not understood")
-	}
-
-	tables := allTableRefs(root)
-	matching := func(isMatch func(d Doubt, table, column int) bool) (found []int) {
-		for i, c := range t.doubtful {
-			column := t.columnIndex(c)
-			for number, table := range tables {
-				if column >= 0 && tableName(table) == tracedTableName(c.Table) && isMatch(c.Doubt, number, column) {
-					found = append(found, i)
-					break
-				}
-			}
-		}
-		return found
-	}
-
-	uses := plan.TextUses()
-	trace.Computed = matching(func(d Doubt, table, column int) bool { return uses.TextUse(table, column)&computingUses(d) != 0 })
-	trace.Spelled = matching(func(_ Doubt, table, column int) bool { return uses.ReadsSpelling(table, column) })
-	for i, name := range textreader.DeduplicateNames(format.ColumnNames(results)) {
-		if typ := strings.TrimRight(results[i].GetType(), "[]"); typ != "VARCHAR" && typ != "JSON" {
-			continue
-		}
-		origins := plan.CopiesInResultColumn(i)
-		copies := matching(func(_ Doubt, table, column int) bool {
-			return origins.TextUse(table, column)&logicalplan.TextCopied != 0
-		})
-		if len(copies) > 0 {
-			trace.CopiesByResult[name] = copies
-		}
-	}
-	return nil
-}
-
-// computingUses returns the uses whose result depends on how a doubtful text is read. A version may be compared with
-// '3.10', because the quotes ask for exactly that version.
-func computingUses(d Doubt) logicalplan.TextUse {
-	switch d {
-	case DoubtfulDate: // a cast would take 01/02/26 for a day in the year 1
-		return logicalplan.TextInterpreted | logicalplan.TextComparedWithDate | logicalplan.TextCastToDate
-	case UnconvertedDate:
-		return logicalplan.TextInterpreted | logicalplan.TextComparedWithDate
-	case DoubtfulNumber, DoubtfulSeparator:
-		return logicalplan.TextInterpreted | logicalplan.TextComparedWithNumber
-	}
-	return logicalplan.TextInterpreted
-}
-
-// markExplicitCasts turns a query's casts into TRY_CAST, which distinguishes them from implicit casts in the plan.
-// DuckDB drops a cast from VARCHAR to VARCHAR, so the operand of such a cast also passes through a text function.
-func markExplicitCasts(root node) node {
-	for _, at := range findNodes(root, isClass("CAST")) {
-		at.node["try_cast"] = true
-		operand := child(at.node, "child")
-		if stringField(child(at.node, "cast_type"), "id") == "VARCHAR" && nodeClass(operand) != "CONSTANT" {
-			asText := castNode(operand, "VARCHAR")
-			asText["try_cast"] = true
-			at.node["child"] = callNode("concat", asText)
-		}
-	}
-	return root
-}
-
-// traceByName fills in a DoubtTrace for a query that can't be analyzed. A column that the query doesn't name can reach
-// its result only through `*`.
-func (t *doubtTracer) traceByName(ctx context.Context, trace *DoubtTrace) {
-	statements, _ := parseStatements(ctx, t.querier, trace.Query)
-	named := ReferencedNames(ctx, t.querier, trace.Query)
-	namesAll := anyNode(statements, func(n node) bool { return n["columns"] == true || nodeClass(n) == "POSITIONAL_REFERENCE" })
-	for i, c := range t.doubtful {
-		if namesAll || slices.Contains(named, foldCase(c.Name)) {
-			trace.Suspected = append(trace.Suspected, i)
-		} else if anyNode(statements, isClass("STAR")) {
-			trace.Spelled = append(trace.Spelled, i)
-			trace.CopiesByResult[c.Name] = append(trace.CopiesByResult[c.Name], i)
-		}
-	}
 }

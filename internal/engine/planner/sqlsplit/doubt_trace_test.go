@@ -3,7 +3,6 @@
 package sqlsplit
 
 import (
-	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -23,7 +22,9 @@ func traceTestDoubts(t *testing.T, w *testDB, query string, knowsColumns bool) (
 			{Name: "id", Type: "BIGINT"}, {Name: "s", Type: "VARCHAR"}, {Name: "d", Type: "VARCHAR"}, {Name: "p", Type: "VARCHAR"}, {Name: "v", Type: "VARCHAR"},
 		}
 	}
-	doubtful := []DoubtfulColumn{{"", "d", DoubtfulDate}, {"", "p", DoubtfulNumber}, {"", "v", DoubtfulVersion}, {"t", "e", DoubtfulDate}}
+	doubtful := []DoubtfulColumn{
+		{Name: "d", Doubt: DoubtfulDate}, {Name: "p", Doubt: DoubtfulNumber}, {Name: "v", Doubt: DoubtfulVersion}, {Table: "t", Name: "e", Doubt: DoubtfulDate},
+	}
 	trace, err := TraceDoubts(t.Context(), w.db, query, in, map[string][]*workpb.Column{"t": other}, doubtful)
 	if err != nil {
 		t.Fatal(err)
@@ -108,6 +109,7 @@ func TestTraceDoubts_FindsComputedColumns(t *testing.T) {
 			SELECT list_max(list(d)) FROM input
 			SELECT list_sort(list(d))[1] FROM input
 			FROM input ORDER BY (id, d)
+			SELECT max(r['inner'].d) FROM (SELECT {'inner': {'d': d}} AS r FROM input)
 			FROM input, unnest([d, s]) u(x) ORDER BY x
 			WITH RECURSIVE r(n, x) AS (SELECT id, d FROM input UNION ALL SELECT n + 1, x FROM r WHERE x < 'a') SELECT n FROM r`,
 		"p": `SELECT s FROM input ORDER BY p LIMIT 1
@@ -163,6 +165,8 @@ func TestTraceDoubts_FollowsCopies(t *testing.T) {
 		"SELECT d AS x, upper(p) AS y, v::VARCHAR AS z FROM input":   "x=d",
 		"SELECT coalesce(d, e) AS x, label FROM input, t":            "x=de",
 		"SELECT s, list(p) AS x, count(d) FROM input GROUP BY s":     "x=p",
+		"SELECT {'a': d, 'b': s, 'c': [p]} AS x FROM input":          "x.a=d x.c=p",
+		"SELECT arg_max(input, id) AS x FROM input":                  "x.d=d x.p=p x.v=v",
 		"SELECT d, d FROM input":                                     "d=d d_1=d",
 		"SELECT v, sum(v) FROM input GROUP BY v":                     "v=v",
 		"SELECT (SELECT e FROM t WHERE t.id = i.id) x FROM input i":  "x=e",
@@ -170,9 +174,10 @@ func TestTraceDoubts_FollowsCopies(t *testing.T) {
 	} {
 		trace, names := traceTestDoubts(t, w, query, true)
 		var got []string
-		for _, result := range slices.Sorted(maps.Keys(trace.CopiesByResult)) {
-			got = append(got, result+"="+names(trace.CopiesByResult[result]))
+		for part, copies := range trace.CopiesByResult {
+			got = append(got, strings.TrimSuffix(part.Name+"."+part.Field, ".")+"="+names(copies))
 		}
+		slices.Sort(got)
 		if strings.Join(got, " ") != want {
 			t.Errorf("%s: copies %q, want %q", query, got, want)
 		}

@@ -101,13 +101,16 @@ func (p *nodePath) withVisibleCTEs(query node) node {
 
 func hasPivotEnum(n node) bool { return stringField(n, "pivot_enum") != "" }
 
+// dummyPivotValue is unusual enough to be recognized in the names of the columns that it gives a PIVOT.
+const dummyPivotValue = 1_618_033_988
+
 // setDummyPivotValues replaces the ENUM type of each PIVOT column with a single dummy value, because the type doesn't
 // exist during planning.
 func setDummyPivotValues(v any) {
 	for n := range allNodes(v) {
 		if hasPivotEnum(n) {
 			n["pivot_enum"] = ""
-			n["entries"] = []any{node{"values": []any{}, "star_expr": integerNode(0), "alias": ""}}
+			n["entries"] = []any{node{"values": []any{}, "star_expr": integerNode(dummyPivotValue), "alias": ""}}
 		}
 	}
 }

@@ -368,6 +368,8 @@ func (w *fileWalker) listPathOrPattern(entry, joinedPath string) (paths []string
 	case hasGlobMeta(entry) && (isNotExist(statErr) || isOutsideDataRoots(statErr)):
 		err = w.addGlobMatches(entry, joinedPath)
 		noMatchReason = "no file matches" + shellSyntaxHint(entry) + hiddenFilesHint(w.skippedPaths)
+	case dataroots.IsBrokenLink(statErr) && w.onBrokenSymlink != nil:
+		w.onBrokenSymlink(path)
 	case isOutsideDataRoots(statErr):
 		err = outsideDataRootsError(joinedPath, statErr)
 	case !isNotExist(statErr):

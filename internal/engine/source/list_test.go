@@ -173,8 +173,13 @@ func TestList_FollowsSymlinks(t *testing.T) {
 	if got, err := listRelativePaths(t, "other/**/*.csv"); err != nil || len(got) != 1 {
 		t.Errorf("beside a broken link that doesn't match: got %v, %v", got, err)
 	}
-	if got, err := listRelativePaths(t, "other/*"); err == nil {
-		t.Errorf("a broken link that matches is no error: got %v", got)
+	if err := os.WriteFile("real/broken", []byte("x"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	for _, entry := range []string{"other/*", "*/broken"} {
+		if got, err := listRelativePaths(t, entry); err == nil {
+			t.Errorf("%s: a broken link that matches is no error: got %v", entry, got)
+		}
 	}
 }
 

@@ -91,8 +91,8 @@ func (w *fileWalker) addGlobMatches(entry, pattern string) error {
 	return nil
 }
 
-// isBrokenLink reports whether a path is a link without a target. It looks for the target last, because a file or a
-// working link may have appeared since the caller found nothing there, as a log does while it is rotated.
+// isBrokenLink reports whether a path is a link without a target. It checks the target again, because a log rotation
+// may have created a file or a working link since the caller's Stat.
 func (w *fileWalker) isBrokenLink(path string) bool {
 	if link, err := w.roots.Lstat(path); err != nil || link.Mode()&fs.ModeSymlink == 0 {
 		return false
@@ -119,12 +119,15 @@ func (w *fileWalker) addMatchingFiles(path string, parts []string, ancestors *an
 	}
 
 	switch info, err := w.roots.Stat(path); {
+	case dataroots.IsBrokenLink(err) && w.onBrokenSymlink != nil:
+		w.onBrokenSymlink(path)
 	case matched && isOutsideDataRoots(err):
 		w.escapingSymlinkErrors = append(w.escapingSymlinkErrors, unreadablePathError(path, err))
 	case matched && errors.Is(err, syscall.ELOOP):
 		w.skippedPaths[path] = false
-	case (literal || matched && len(parts) > 0) && isNotExist(err): // the pattern simply doesn't match here
-	case isNotExist(err) && w.onBrokenSymlink != nil: // the folder lists this name, so it is a broken link
+	case isNotExist(err) && len(parts) > 0 && (matched || literal): // no folder is here, so nothing below it matches
+	case isNotExist(err) && literal && !w.isBrokenLink(path): // the pattern simply doesn't match here
+	case isNotExist(err) && w.onBrokenSymlink != nil: // the name exists, so it is a broken link
 		w.onBrokenSymlink(path)
 	case err != nil:
 		return RecordIOError(w.ctx, unreadablePathError(path, err))

@@ -85,6 +85,8 @@ func (s *simulation) run() {
 		return &pb.Kafka{Brokers: s.broker.ListenAddrs(), Topics: []string{topic}}
 	}
 	follow := &pb.Follow{Latency: durationpb.New(100 * time.Millisecond), Late: durationpb.New(30 * time.Second)}
+	// The last windows close once the topic is idle, and no driver lives for the default minute.
+	follow.Idle = durationpb.New(5 * time.Second)
 	from := &kafka.StreamSource{Spec: at("numbers"), MayBeJSON: true}
 	again := planStream(s, &workpb.JobContext{JobId: "job"}, s.query, follow, from, stream.Deps{
 		CheckpointInterval: 2 * time.Second,

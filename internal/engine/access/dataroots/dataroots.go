@@ -320,7 +320,11 @@ func (r *Roots) resolvePath(path string) (rootedPath, error) {
 			missingPart = filepath.Join(filepath.Base(existingPart), missingPart)
 			existingPart = filepath.Dir(existingPart)
 		case info.Mode()&fs.ModeSymlink != 0:
-			return rootedPath{}, r.deniedPathError(path, "passes through a symbolic link whose target is missing, or is outside the folders that this worker serves")
+			// A target outside the roots gets the usual error, which doesn't reveal whether it exists.
+			if _, err := r.LinkTarget(path); err != nil {
+				return rootedPath{}, err
+			}
+			return rootedPath{}, r.deniedPathError(path, brokenLinkReason)
 		default: // the entry has just been created, so try the same path again
 		}
 		real, err = filepath.EvalSymlinks(existingPart)

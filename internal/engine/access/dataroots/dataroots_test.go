@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // newTestRoots creates a test folder with two roots, and with secret files outside these roots.
@@ -40,6 +42,9 @@ func newTestRoots(t *testing.T) (base string, r *Roots) {
 		"root/sub/far":      "../../secret/key",
 		"root/nothing":      "nowhere",
 		"root/nothingfar":   base + "/secret/none",
+		"root/twice":        "nothingfar",
+		"root/nothingdeep":  base + "/second/none/x",
+		"root/beside":       "up/../none",
 		"root/loop":         "loop",
 		"outside-to-inside": base + "/root/sub",
 	} {
@@ -86,7 +91,7 @@ func TestRoots_DenyPathsOutside(t *testing.T) {
 	base, r := newTestRoots(t)
 	paths := []string{"/etc/passwd", "/", "a.csv", "", base + "/root/../secret/key", base + "/alias/sub/../a.csv", "/proc/self/root/etc/passwd"}
 	for _, name := range []string{
-		"", "secret/key", "rootless/d", "secret/none", "alias/etc/passwd", "alias/etc", "alias/up/key", "alias/key", "alias/sub/far", "alias/nothing", "alias/nothingfar", "alias/loop",
+		"", "secret/key", "rootless/d", "secret/none", "alias/etc/passwd", "alias/etc", "alias/up/key", "alias/key", "alias/sub/far", "alias/nothing", "alias/nothingfar", "alias/twice", "alias/beside", "alias/loop",
 	} {
 		paths = append(paths, base+"/"+name)
 	}
@@ -146,6 +151,35 @@ func TestRoots_ReportMissingFilesAsNotExist(t *testing.T) {
 	}
 	if _, err := Open([]string{base + "/none", base + "/root"}); err == nil || !strings.Contains(err.Error(), base+"/none") {
 		t.Error(err)
+	}
+}
+
+func TestRoots_DoNotRevealWhetherOutsideTargetExists(t *testing.T) {
+	base, r := newTestRoots(t)
+	for what, do := range pathOperations(r) {
+		existing, missing := do(base+"/alias/key"), do(base+"/alias/nothingfar")
+		if strings.ReplaceAll(missing.Error(), "nothingfar", "key") != existing.Error() {
+			t.Errorf("%s: %q differs from %q", what, missing, existing)
+		}
+	}
+}
+
+func TestRoots_LinkTarget(t *testing.T) {
+	base, r := newTestRoots(t)
+	must.OK(t, os.Symlink("../secret/key/../../root/none", base+"/root/pastfile"))
+	for link, want := range map[string]string{
+		"in": "/root/sub/b.csv", "nothing": "/root/nowhere", "nothingdeep": "/second/none/x",
+		"key": "", "nothingfar": "", "twice": "", "loop": "", "pastfile": "",
+	} {
+		if got, err := r.LinkTarget(base + "/alias/" + link); strings.TrimPrefix(got, base) != want || (err != nil) != (want == "") {
+			t.Errorf("%s leads to %q, %v", link, got, err)
+		}
+		if _, err := r.Stat(base + "/alias/" + link); IsBrokenLink(err) != (link == "nothing" || link == "nothingdeep") {
+			t.Errorf("stat %s: %v", link, err)
+		}
+	}
+	if got, err := (*Roots)(nil).LinkTarget(base + "/alias/twice"); got != base+"/secret/none" || err != nil {
+		t.Errorf("without roots: %q, %v", got, err)
 	}
 }
 

@@ -3,8 +3,6 @@ package files
 import (
 	"cmp"
 	"context"
-	"errors"
-	"io/fs"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -121,7 +119,7 @@ func checkSelectionUnchanged(ctx context.Context, env connector.Env, job *workpb
 			return err
 		}
 		// At the commit, a file that has been deleted is no error: its output is kept.
-		if _, missing := source.WithCurrentStats(ctx, f, env.Roots); errors.Is(missing, fs.ErrNotExist) {
+		if _, missing := source.WithCurrentStats(ctx, f, env.Roots); dataroots.IsMissing(missing) {
 			return nil
 		}
 		return err
@@ -264,7 +262,7 @@ func (s *incrementalSelector) checkInputsExist(l *incrementalListing, known *boo
 		if slices.ContainsFunc(known.GetFiles(), func(k *bookmarkpb.KnownFile) bool { return k.GetPath() == in.GetPath() }) {
 			path = filepath.Dir(path)
 		}
-		if _, err := s.FileOptions.Roots.Stat(path); errors.Is(err, fs.ErrNotExist) {
+		if _, err := s.FileOptions.Roots.Stat(path); dataroots.IsMissing(err) {
 			return processor.InputMissing("the input %s doesn't exist: check its name, or mount or create it",
 				in.GetPath()).WithNoteKind(note.InputNotFound)
 		}

@@ -10,6 +10,7 @@ import (
 	"os"
 
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -118,7 +119,7 @@ func (s *FileSource) openFile(listed *workpb.Fragment) (opened *fileReader, key 
 // openAnyFile is like openFile. If isComplete is true, the file may be compressed, and needs no complete line.
 func (s *FileSource) openAnyFile(listed *workpb.Fragment, isComplete bool) (opened *fileReader, key string, err error) {
 	file, err := s.DataRoots.Open(listed.GetPath())
-	if errors.Is(err, os.ErrNotExist) {
+	if dataroots.IsMissing(err) {
 		return nil, "", nil
 	}
 	if err != nil {

@@ -3,7 +3,6 @@ package sources
 import (
 	"context"
 	"errors"
-	"io/fs"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -60,15 +59,20 @@ type FileSource struct {
 
 // listFiles returns the existing files. A pattern that matches no file yet is not an error.
 func (s *FileSource) listFiles(ctx context.Context) (all []*workpb.Fragment, err error) {
+	options := source.Options{Roots: s.DataRoots, IncludeUncommitted: true, FlagForbiddingArchives: "--follow"}
+	if !s.IsFinite { // a link to a log has no target in the middle of a rotation
+		options.OnBrokenSymlink = func(string) {}
+	}
+
 	for _, name := range s.Spec.GetFiles() {
 		spec := proto.CloneOf(s.Spec)
 		spec.Files = []string{name}
 
-		// A file that is renamed during the listing causes ErrNotExist, so try again.
+		// The listing fails if a file is renamed meanwhile, so try again.
 		var list []*workpb.Fragment
 		for range maxListAttempts {
-			list, err = source.List(ctx, spec, source.Options{Roots: s.DataRoots, IncludeUncommitted: true, FlagForbiddingArchives: "--follow"})
-			if !errors.Is(err, fs.ErrNotExist) {
+			list, err = source.List(ctx, spec, options)
+			if !dataroots.IsMissing(err) {
 				break
 			}
 		}

@@ -40,7 +40,7 @@ func (f *folderFixture) restart() *folderFixture {
 	return followSpec(f.T, f.folder, f.source.Spec, f.at, f.buffer.KnownFilesFor(f.at))
 }
 
-func followSpec(t *testing.T, folder string, spec *pb.Source, from Positions, known KnownFiles) *folderFixture {
+func followSpec(t *testing.T, folder string, spec *pb.Source, from Positions, known KnownFiles, setups ...func(*Buffer)) *folderFixture {
 	t.Helper()
 	allowed, err := dataroots.Open([]string{folder})
 	if err != nil {
@@ -52,6 +52,9 @@ func followSpec(t *testing.T, folder string, spec *pb.Source, from Positions, kn
 		f.at[fragment] = at
 	}
 	f.buffer.RestoreKnownFiles(known)
+	for _, setUp := range setups {
+		setUp(f.buffer)
+	}
 	done := make(chan struct{})
 	f.source = &FileSource{Spec: spec, DataRoots: allowed}
 	text := TextFormat{Dialect: textreader.Dialect{MaxRecordBytes: 1 << 20}}

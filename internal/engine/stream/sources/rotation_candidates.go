@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/source/fileid"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -71,7 +72,7 @@ func (s *rotationSearch) searchFolder(folder string, logs []*rotatedLog) (candid
 		if err != nil {
 			return nil, err
 		}
-		candidates = append(candidates, behindLinks...)
+		candidates = withCandidatesBehindLinks(candidates, behindLinks, logs)
 		slices.SortStableFunc(candidates, func(a, b *candidateFile) int { return compareAge(a.newFile, b.newFile) })
 		matchByKey(sought, candidates)
 		s.matchByContent(sought, candidates)
@@ -132,7 +133,7 @@ func (s *rotationSearch) isListingOutdated(folder string, logs []*rotatedLog) bo
 // listCandidates returns the files of a folder that may contain the sought fragments or later ones.
 func (s *rotationSearch) listCandidates(folder string, logs []*rotatedLog) (candidates []*candidateFile, _ error) {
 	entries, err := s.source.DataRoots.ReadDir(folder)
-	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
+	if dataroots.IsMissing(err) || errors.Is(err, fs.ErrPermission) {
 		return nil, nil
 	}
 	if err != nil {

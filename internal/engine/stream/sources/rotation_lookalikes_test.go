@@ -179,32 +179,6 @@ func TestRotation_HeldCopyMayBeCompressedAfterTruncation(t *testing.T) {
 	})
 }
 
-func TestRotation_BehindSymlink(t *testing.T) {
-	for style, rotate := range rotationStyles {
-		t.Run(style, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				f := followPattern(t, "app.log")
-				f.mkdir("pod")
-				f.write("pod/0.log", 0, "1\n")
-				if err := os.Symlink("pod/0.log", filepath.Join(f.folder, "app.log")); err != nil {
-					t.Fatal(err)
-				}
-				f.expectOnly("1")
-				f.stop()
-				f.write("pod/0.log", os.O_APPEND, "2\n")
-				rotate(f, "pod/0.log", "pod/0.log.20270105-120000")
-				f.write("pod/0.log", 0, "3\n")
-				rotate(f, "pod/0.log", "pod/0.log.20270105-130000")
-				f.write("pod/0.log", 0, "4\n")
-				f = f.restart()
-				f.expectOnly("2 3 4")
-				f.stop()
-				f.restart().expectOnly("")
-			})
-		})
-	}
-}
-
 func TestPartFiles_ReplacedPartitionsStopStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		folder := t.TempDir()

@@ -18,9 +18,9 @@ import (
 )
 
 // followPattern follows the files of a new folder that match a pattern.
-func followPattern(t *testing.T, pattern string) *folderFixture {
+func followPattern(t *testing.T, pattern string, setups ...func(*Buffer)) *folderFixture {
 	folder := t.TempDir()
-	return followSpec(t, folder, &pb.Source{Files: []string{filepath.Join(folder, pattern)}}, nil, KnownFiles{})
+	return followSpec(t, folder, &pb.Source{Files: []string{filepath.Join(folder, pattern)}}, nil, KnownFiles{}, setups...)
 }
 
 func (f *folderFixture) read(name string) string {
@@ -188,10 +188,11 @@ func TestRotation_WhileWaitingForTurn(t *testing.T) {
 	for _, rotate := range rotationStyles {
 		for _, stops := range []bool{false, true} {
 			synctest.Test(t, func(t *testing.T) {
-				f := followPattern(t, "*.log")
+				f := followPattern(t, "*.log", func(b *Buffer) {
+					b.ReadFilesSequentially = true
+					b.MaxBytes = 1
+				})
 				synctest.Wait()
-				f.buffer.ReadFilesSequentially = true
-				f.buffer.MaxBytes = 1
 				f.write("a.log", 0, strings.Repeat(strings.Repeat(" ", maxReadBytes-1)+"\n", 3))
 				f.write("b.log", 0, "b1\nb2\n")
 				time.Sleep(2 * listInterval)

@@ -9,6 +9,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -186,6 +187,29 @@ func TestFailover_GivesUpIfNoBrokerReturns(t *testing.T) {
 			t.Errorf("got %v, want the connection's error", err)
 		}
 	})
+}
+
+// A simulation must never reach the real network, not even while a failed connection is diagnosed.
+func TestConnect_TriesTLSThroughDial(t *testing.T) {
+	const tlsHandshakeRecord = 22
+	var hasTriedTLS atomic.Bool
+	defer func(dial func(context.Context, string, string) (net.Conn, error)) { Dial = dial }(Dial)
+	Dial = func(context.Context, string, string) (net.Conn, error) {
+		client, broker := net.Pipe()
+		go func() {
+			defer broker.Close()
+			first := make([]byte, 1)
+			if _, err := broker.Read(first); err == nil && first[0] == tlsHandshakeRecord {
+				hasTriedTLS.Store(true)
+			}
+		}()
+		return client, nil
+	}
+
+	_, err := Connect(t.Context(), nil, &pb.Kafka{Brokers: []string{"127.0.0.1:1"}})
+	if err == nil || !hasTriedTLS.Load() {
+		t.Errorf("got the error %v, and tried TLS: %v", err, hasTriedTLS.Load())
+	}
 }
 
 func TestFailover_OutlastsKilledRealBroker(t *testing.T) {

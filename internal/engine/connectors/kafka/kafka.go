@@ -25,7 +25,7 @@ import (
 // requestTimeout is the timeout for a broker's response.
 const requestTimeout = 10 * time.Second
 
-// Dial opens a connection without TLS. Simulations replace it.
+// Dial opens every TCP connection to a broker. Simulations replace it.
 var Dial = (&net.Dialer{Timeout: requestTimeout}).DialContext
 
 // Connect returns a client that has reached a broker. The rules apply to every connection,
@@ -49,13 +49,12 @@ func missingTopicError(spec *pb.Kafka) error {
 type brokerDialer struct {
 	networkRules *netpolicy.Rules
 	spec         *pb.Kafka
-	// dialPlaintext is a copy of Dial. A client may still dial after it was closed, when a simulation has restored
-	// Dial.
-	dialPlaintext func(ctx context.Context, network, address string) (net.Conn, error)
+	// dialTCP is a copy of Dial. A client may still dial after it was closed, when a simulation has restored Dial.
+	dialTCP func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
 func newBrokerDialer(rules *netpolicy.Rules, spec *pb.Kafka) brokerDialer {
-	return brokerDialer{networkRules: rules, spec: spec, dialPlaintext: Dial}
+	return brokerDialer{networkRules: rules, spec: spec, dialTCP: Dial}
 }
 
 func (d brokerDialer) newClient(extraOptions ...kgo.Opt) (*kgo.Client, error) {
@@ -150,11 +149,23 @@ func (d brokerDialer) dial(ctx context.Context, _, address string) (net.Conn, er
 
 func (d brokerDialer) openConnection(ctx context.Context, access netpolicy.AddressPolicy, withTLS bool) (net.Conn, error) {
 	if !withTLS {
-		return d.dialPlaintext(ctx, "tcp", access.Address())
+		return d.dialTCP(ctx, "tcp", access.Address())
 	}
 	config, err := access.LoadTLSConfig()
 	if err != nil {
 		return nil, err
 	}
-	return (&tls.Dialer{NetDialer: &net.Dialer{Timeout: requestTimeout}, Config: config}).DialContext(ctx, "tcp", access.Address())
+
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	conn, err := d.dialTCP(ctx, "tcp", access.Address())
+	if err != nil {
+		return nil, err
+	}
+	secure := tls.Client(conn, config)
+	if err := secure.HandshakeContext(ctx); err != nil {
+		conn.Close()
+		return nil, err
+	}
+	return secure, nil
 }

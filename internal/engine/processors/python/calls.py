@@ -68,12 +68,17 @@ class Wire:
 
     def send_done(self, request, calls=0, size=0, error=None, kind="raised"):
         """Sends the D frame, which ends a request."""
-        for stream in (sys.stdout, sys.stderr):  # an incomplete line must not end up in a later job's log
-            try:
-                stream.flush()
-            except Exception:  # the function has closed or replaced the stream
-                pass
-        self.send(b"D", request, DONE_COUNTS.pack(calls, size) + (b"" if error is None else encode_failure(error, kind)))
+        self.send(b"D", request, prepare_done(calls, size, error, kind))
+
+
+def prepare_done(calls: int, size: int, error: "BaseException | None", kind: str) -> bytes:
+    """Flushes the function's output, and returns the content of a D frame. It may run the user's code."""
+    for stream in (sys.stdout, sys.stderr):  # an incomplete line must not end up in a later job's log
+        try:
+            stream.flush()
+        except Exception:  # the function has closed or replaced the stream
+            pass
+    return DONE_COUNTS.pack(calls, size) + (b"" if error is None else encode_failure(error, kind))
 
 
 class Results:
@@ -257,10 +262,11 @@ class Serial:
                 _signal.signal(_signal.SIGALRM, lambda *_: None)
                 _signal.setitimer(_signal.ITIMER_REAL, 0)
             self.cursor[1] = 0
-            self.cursor[0] = 0
 
             kind = timeout_kind(threads_before) if isinstance(error, TimedOut) else "raised"
-            self.wire.send_done(request, calls, size, error, kind)
+            done = prepare_done(calls, size, error, kind)
+            self.cursor[0] = 0  # only now, because a crash or a hang up to here belongs to the last record
+            self.wire.send(b"D", request, done)
             del arguments, error  # free the batch before waiting for the next one
 
     def call_each(self, groups, results):

@@ -197,6 +197,22 @@ func TestTimeout_AppliesToEachCall(t *testing.T) {
 	}
 }
 
+func TestFailure_BlamesItsOwnRecordIfItCannotBeReported(t *testing.T) {
+	f := newTestFunction(t, modulePrologue+`
+class Deadly(Exception):
+    def __str__(self): os._exit(9)
+def parse(line):
+    if line == "fail": raise Deadly()
+    return line
+`, nil)
+	f.maxBadRecords = 1
+	f.Step.(*functionStep).recordsPerRequest.Store(maxBlockRecords)
+	b := f.newBatchWithPolicy(processor.CallPolicy{}).expectWords(wordsInput("a b fail c"), "a b c")
+	if len(b.badRecords) != 1 || b.badRecords[0].Offset != 104 {
+		t.Errorf("the bad records are %v", b.badRecords)
+	}
+}
+
 func TestCrash_DoesNotRepeatFinishedSlowCall(t *testing.T) {
 	f := newTestFunction(t, modulePrologue+`
 def parse(line):

@@ -60,7 +60,7 @@ def classify_with_versions(error, kind):
     try:
         if kind == "raised" and is_package_failure(error):
             kind = "ineligible"
-        versions = list(involved_packages(error).items()) if kind != "raised" else []
+        versions = list(involved_packages(error).items()) if kind not in ("raised", "timeout", "stuck") else []
     except Exception:  # one of the user's modules shadows a standard module
         versions = []
     if not versions:

@@ -57,7 +57,8 @@ func (f *DiskFolder) Check(ctx context.Context) error {
 	info, err := f.fsys.Stat(f.path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		if _, err := f.fsys.Lstat(f.path); err == nil {
+		// Another job may have created the folder since the first look.
+		if link, err := f.fsys.Lstat(f.path); err == nil && link.Mode()&fs.ModeSymlink != 0 {
 			return processor.Fatal("the output folder %s is a broken link: create its target, or choose another folder", f.path)
 		}
 		return nil

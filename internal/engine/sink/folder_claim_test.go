@@ -253,3 +253,17 @@ func TestFinishCommits_PausedJobSucceedsAfterItsFilesWereReplaced(t *testing.T) 
 		}
 	})
 }
+
+func TestCheck_AcceptsFolderThatAnotherJobJustCreated(t *testing.T) {
+	f := folderWithMarker("j", "m", &pb.FileSink{Folder: t.TempDir() + "/out"})
+	f.fsys = delayedFS{f.fsys, func() { must.OK(t, os.MkdirAll(f.path, 0o755)) }}
+	must.OK(t, f.Check(t.Context()))
+}
+
+func TestCheck_RefusesBrokenLink(t *testing.T) {
+	f := folderWithMarker("j", "m", &pb.FileSink{Folder: t.TempDir() + "/out"})
+	must.OK(t, os.Symlink("nowhere", f.path))
+	if err := f.Check(t.Context()); err == nil || !strings.Contains(err.Error(), "is a broken link") {
+		t.Errorf("got %v", err)
+	}
+}

@@ -175,7 +175,7 @@ func TestFunction_FailureNamesItsCause(t *testing.T) {
 	w.wantExit(got, 1, got.stdout, "panicked in", "boom.txt at line 2: struck boom", "  | goroutine", "runWithFunctions")
 	w.wantFailure(w.run("run", "--function", "endless", "--retries", "0", "--timeout", "2s", "--output", "out", "a.txt", "stuck.txt"), "longer than the 2s", "stuck.txt")
 	w.wantFailure(w.run("run", "--function", "deaf", "--retries", "0", "--timeout", "200ms", "--output", "out", "a.txt"), "longer than the 200ms")
-	w.wantFailure(w.run("run", "--function", "nobody", "a.txt"), `"nobody"`, "ask, count, deaf, double, endless, panics, same, silent, wait")
+	w.wantFailure(w.run("run", "--function", "nobody", "a.txt"), `"nobody"`, "ask, count, deaf, double, endless, panics, reverse, same, silent, tagged, wait")
 	w.wantSuccess(w.run("run", "-q", "--function", "silent", "a.txt"), "")
 	w.wantSuccess(w.run("run", "-q", "--function", "silent", "--output", "out", "a.txt"), "")
 	if left := w.readCommittedOutput("out"); len(left) > 0 {

@@ -68,24 +68,17 @@ func TestPool_ShuffleBypassesCoordinator(t *testing.T) {
 	}
 }
 
-// A port that drops packets is noticed only when a connection times out. Speculative attempts can finish a whole job
-// before then, without the store, so the test allows two such jobs. It then checks the job that notices, and the next.
+// A port that drops packets is noticed only when a connection times out. Speculative attempts could finish the first job
+// before then, without the store, so only the second job may start them.
 func TestPool_ShuffleUsesStoreForClosedPort(t *testing.T) {
 	s := newSlowLinkCluster(t, 4, "none")
 	s.closePorts("n2")
 	up := s.startPool()
-	migrations := func() int { return strings.Count(up.log.String(), "which moves them to the store") }
-	for checked, unaware := 0, 0; checked < 2; {
-		log, received, _ := s.sortAndMeasure("submit", "--wait")
+	for _, flags := range [][]string{{"--speculate=false"}, nil} {
+		log, received, _ := s.sortAndMeasure(append([]string{"submit", "--wait"}, flags...)...)
 		if strings.Contains(log, "started again") {
 			t.Error("the job has started again")
 		}
-		if migrations() == 0 && unaware < 2 {
-			unaware++
-			continue
-		}
-
-		checked++
 		var exchanged int64
 		for _, node := range s.nodes {
 			exchanged += received[node]
@@ -94,7 +87,7 @@ func TestPool_ShuffleUsesStoreForClosedPort(t *testing.T) {
 			t.Errorf("the coordinator has received %d of %d bytes, which is not the part of one worker", received["head"], exchanged)
 		}
 	}
-	if n := migrations(); n != 1 {
+	if n := strings.Count(up.log.String(), "which moves them to the store"); n != 1 {
 		t.Errorf("there were %d migrations, want 1\n%s", n, up.log)
 	}
 }

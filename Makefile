@@ -84,15 +84,11 @@ SMOKE_TESTS = TestLauncher_LocalReplacesKilledWorkers TestFailover_RerunsOnlyUna
 smoke: ## Run a few long tests with real clusters: up local, a failover, a lost shuffle output, a stream, the sandbox.
 	scripts/named-tests ./internal/tests/e2e $(SMOKE_TESTS)
 
-# The tests in internal/tests/e2e and tables only start programs, whose packages have their own tests.
-# internal/tests/differential/tpc, modeltest, attacks and loadtest run the same code as smaller tests.
-# The other packages in NO_RACE start no goroutines.
-NO_RACE = internal/tests/e2e|internal/tests/modeltest|internal/tests/tables|internal/tests/loadtest|internal/tests/attacks|internal/tests/differential/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/sqlsplit
-race: ## Run the quick and long tests with the race detector and -short.
-	LONG_TESTS=1 go test -race -short $$(go list ./... | grep -Ev '/($(NO_RACE))$$')
+race: ## Run the quick and long tests with the race detector and -short (PKG=packages selects some).
+	LONG_TESTS=1 scripts/race '$(PKG)' -short
 
 race-quick: ## Run the quick tests of the coordinator, the worker and internal/cluster with the race detector.
-	go test -race $$(go list ./coordinator/... ./worker/... ./internal/cluster/... | grep -Ev '/($(NO_RACE))$$')
+	scripts/race './coordinator/... ./worker/... ./internal/cluster/...'
 
 sim: ## Run the simulation over SEEDS seeds, and with 1,000 workers that keep being lost.
 	go test ./internal/tests/sim -run TestSeeds -seeds=$(SEEDS) -timeout 0

@@ -11,6 +11,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/callspec"
@@ -398,6 +400,13 @@ func TestServe_RejectsInvalidOffers(t *testing.T) {
 
 func TestServe_StreamThatIsNotReadBlocksNoOther(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		// Use a fixed window, as real workers do. Otherwise, gRPC would enlarge it as the other stream's data flows, and the
+		// unread stream could take the last call.
+		conn, err := grpc.NewClient("passthrough:///"+firstAddress, append(w.c.config.PeerDialOptions, grpc.WithStaticStreamWindowSize(64<<10))...)
+		must.OK(w, err)
+		w.conn.Close()
+		w.conn = conn
+
 		w.attachWithFunctions("slow", "f").serve("f", math.MaxUint32)
 		var last *pendingCall
 		for range 15 {

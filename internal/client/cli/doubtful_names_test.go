@@ -39,7 +39,21 @@ func TestDoubtfulColumns_FollowNestedValues(t *testing.T) {
 	w.wantDoubtError(run("SELECT {'in': {'a': v}} AS s FROM input", "SELECT max(s['in'].a) FROM input"), "v")
 	w.wantDoubtError(run("SELECT map([k], [v]) AS m FROM input", "SELECT max(m['y']) FROM input"), "v")
 	w.want(run(structs, "SELECT max(s.b) AS most FROM input WHERE s.b > 0"), 0, "most\n4\n")
-	w.want(run("SELECT {'a': v, 'id': '9007199254740993'} AS s FROM input", "SELECT sum(s.id) FROM input"), 1, "")
+}
+
+// A sum that read these values as numbers would round the ID.
+func TestDoubtfulColumns_SumDoesNotCastOtherTextInNestedValue(t *testing.T) {
+	w, run := runOverVersions(t)
+	for _, c := range [][2]string{
+		{"{'a': v, 'id': id}", "sum(c.id) FROM input"},
+		{"map(['a', 'id'], [v, id])", "sum(c['id']) FROM input"},
+		{"[v, id]", "sum(list_last(c)) FROM input"},
+		{"[v, id]", "sum(u) FROM input, unnest(c) t(u)"},
+		{"[[v], [id]]", "avg(list_last(flatten(c))) FROM input"},
+		{"array_value(v, id)", "sum(list_last(c)) FROM input"},
+	} {
+		w.wantDoubtError(run("SELECT "+c[0]+" AS c FROM input, (SELECT '9007199254740993' AS id)", "SELECT "+c[1]), "v")
+	}
 }
 
 func TestDoubtfulColumns_FollowDynamicPivot(t *testing.T) {

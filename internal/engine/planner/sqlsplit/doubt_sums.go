@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/millrace/millrace/internal/engine/format"
 )
@@ -27,8 +26,8 @@ func sumLocation(n node) string {
 // findSumsOfVersions returns the locations of the sums that don't bind because their argument is a DoubtfulVersion.
 func (t *doubtTracer) findSumsOfVersions(ctx context.Context, root node) (found []string) {
 	isAny := func(DoubtfulColumn) bool { return true }
-	isNoVersion := func(c DoubtfulColumn) bool { return !t.holdsOnlyVersions(c) }
-	if !slices.ContainsFunc(t.doubtful, t.holdsOnlyVersions) {
+	isNoVersion := func(c DoubtfulColumn) bool { return !t.isPlainVersion(c) }
+	if !slices.ContainsFunc(t.doubtful, t.isPlainVersion) {
 		return nil
 	}
 
@@ -51,10 +50,10 @@ func (t *doubtTracer) findSumsOfVersions(ctx context.Context, root node) (found 
 	return found
 }
 
-// holdsOnlyVersions is false for a STRUCT or a MAP, whose other texts a cast could round.
-func (t *doubtTracer) holdsOnlyVersions(c DoubtfulColumn) bool {
+// isPlainVersion is false for a version in a list, a STRUCT or a MAP, because a sum might read another of its texts.
+func (t *doubtTracer) isPlainVersion(c DoubtfulColumn) bool {
 	typ := format.FindColumn(t.tables[c.Table], c.Name).GetType()
-	return c.Doubt == DoubtfulVersion && c.Field == "" && !strings.Contains(typ, "(")
+	return c.Doubt == DoubtfulVersion && (typ == "VARCHAR" || typ == "JSON")
 }
 
 // withNumericArguments returns a copy of a query in which the sums at the given locations convert their argument.
@@ -70,9 +69,11 @@ func withNumericArguments(root node, sums []string, convert func(argument node) 
 
 func castToDouble(argument node) node { return castNode(argument, "DOUBLE") }
 
-// checkedCast casts __text to a DOUBLE, but refuses a number such as 1e400, which a plain cast turns into infinity.
-const checkedCast = `CASE WHEN isinf(CAST(__text AS DOUBLE)) AND regexp_matches(__text, '[0-9]')
-	THEN error(left(__text, 60) || ' is too large for a DOUBLE, so it cannot be added up; correct it, or filter it out')
+// checkedCast casts __text to a DOUBLE, but refuses a number that would become infinity, or that has more than 15
+// significant digits and is large enough to lose cents.
+const checkedCast = `CASE WHEN abs(CAST(__text AS DOUBLE)) >= 1e13
+		AND regexp_matches(replace(__text, '.', ''), if(isinf(CAST(__text AS DOUBLE)), '[0-9]', '[1-9][0-9]{14,}[1-9]'))
+	THEN error(left(__text, 60) || ' is too large for a DOUBLE to hold exactly; cast the column before you add it up, or filter it out')
 	ELSE CAST(__text AS DOUBLE) END`
 
 // parseCheckedCast returns a function that applies checkedCast to an argument. A column is substituted directly.

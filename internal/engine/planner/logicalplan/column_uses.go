@@ -42,6 +42,8 @@ type ColumnUses struct {
 	findsCastsByLocation bool
 	// copiedExpressions are the expressions that the trace has reached with TextCopied.
 	copiedExpressions []jsonObject
+	// textReferenceUses are the uses of the references to text that point to no column, as in the body of a lambda.
+	textReferenceUses []fieldUse
 }
 
 // fieldUse describes how a query uses a column, or one field of a STRUCT column.
@@ -249,6 +251,8 @@ func (u *ColumnUses) traceExpression(v any, in []columnID, use fieldUse) {
 		if id, isReference := u.plan.referencedColumn(v, in); isReference {
 			use.kind = UseComputed
 			u.traceColumn(id, use)
+		} else if v["expression_class"] == "BOUND_REF" && holdsText(v) {
+			u.textReferenceUses = append(u.textReferenceUses, use)
 		} else if of, name := parseStructExtract(v); of != nil {
 			use.path = newFieldPath(name) + use.path
 			u.traceExpression(of, in, use)

@@ -146,9 +146,34 @@ func (u *ColumnUses) operandUse(parent jsonObject, key string, index int, in []c
 	case class == "BOUND_COMPARISON" && key == "right":
 		return u.comparisonUse(stringField(parent, "type"), parent["left"], in)
 	case key == "children", key == "child":
-		return u.argumentUse(parent, index, in, use)
+		return u.withLambdaUses(parent, use, u.argumentUse(parent, index, in, use))
 	}
 	return fieldUse{}
+}
+
+// withLambdaUses adds what a call's lambda, if any, does with text to the use of an argument. The arguments are the
+// list and the columns that the lambda captures, and any reference in the lambda counts as one to each of them.
+func (u *ColumnUses) withLambdaUses(call jsonObject, callUse, argumentUse fieldUse) fieldUse {
+	lambda := objectField(objectField(call, "function_data"), "lambda_expr")
+	if lambda == nil {
+		return argumentUse
+	}
+
+	body := u.plan.newTextTrace(u.textTracing)
+	body.findsCastsByLocation = u.findsCastsByLocation
+	body.traceExpression(lambda, nil, callUse)
+	for _, use := range body.textReferenceUses {
+		switch use.text &^= textSpellingIgnored; {
+		case use.text == 0:
+		case argumentUse.text == 0:
+			argumentUse = use
+		case use.path == argumentUse.path:
+			argumentUse.text |= use.text
+		default:
+			argumentUse = fieldUse{text: argumentUse.text | use.text}
+		}
+	}
+	return argumentUse
 }
 
 func (u *ColumnUses) isExplicitCast(cast jsonObject) bool {

@@ -71,6 +71,10 @@ func TestTraceDoubts_FindsComputedColumns(t *testing.T) {
 			FROM input, unnest(string_split(d, '/')) u(part), range(id) ORDER BY part
 			WITH RECURSIVE r(n, x) AS (SELECT id, d FROM input UNION ALL SELECT n + 1, x FROM r WHERE n < 3) FROM r ORDER BY n
 			SELECT v, count(*), sum(v), round(avg(v), 2), sum(id) FROM input GROUP BY v HAVING sum(v) > 1 ORDER BY avg(v)
+			SELECT list_filter([d, p], lambda x: x LIKE '0%' AND x <> s), list_transform([v], lambda x: x::DOUBLE + id) FROM input
+			SELECT list_filter([d], lambda x, i: i > id), max(list_transform([1], lambda x: upper(p))) FROM input GROUP BY 1
+			SELECT list_filter(list(input), lambda r: r.s > 'a' AND r.d LIKE '0%') FROM input
+			SELECT list_filter(string_split(d, '/'), lambda x: x > '01') FROM input
 			SELECT *, sum(v) OVER (ORDER BY id) FROM input`,
 		"d": `FROM input ORDER BY d
 			FROM input ORDER BY 3 DESC
@@ -108,6 +112,16 @@ func TestTraceDoubts_FindsComputedColumns(t *testing.T) {
 			SELECT max(x) FROM (SELECT lag(d) OVER (ORDER BY id) AS x FROM input)
 			SELECT list_max(list(d)) FROM input
 			SELECT list_sort(list(d))[1] FROM input
+			SELECT list_filter(list(d), lambda x: x > '02') FROM input
+			SELECT list_filter(list(d), lambda x: x = '2026-03-04') FROM input
+			SELECT [x::DATE FOR x IN list(d)] FROM input
+			SELECT list_reduce(list(d), lambda a, b: greatest(a, b)) FROM input
+			SELECT list_filter([s], lambda x: x < d) FROM input
+			SELECT max(list_transform([1], lambda x: d)[1]) FROM input
+			SELECT list_transform([[d]], lambda l: list_filter(l, lambda x: x > s)) FROM input
+			SELECT list_filter(list(input), lambda r: r.d > '02') FROM input
+			SELECT list_filter(list({'a': s, 'b': d}), lambda r: r.a > 'a' AND r.b > '02') FROM input
+			SELECT max(list_transform([{'a': d}], lambda r: {'x': r.a})[1].x) FROM input
 			FROM input ORDER BY (id, d)
 			SELECT max(r['inner'].d) FROM (SELECT {'inner': {'d': d}} AS r FROM input)
 			FROM input, unnest([d, s]) u(x) ORDER BY x
@@ -167,6 +181,7 @@ func TestTraceDoubts_FollowsCopies(t *testing.T) {
 		"SELECT s, list(p) AS x, count(d) FROM input GROUP BY s":     "x=p",
 		"SELECT {'a': d, 'b': s, 'c': [p]} AS x FROM input":          "x.a=d x.c=p",
 		"SELECT arg_max(input, id) AS x FROM input":                  "x.d=d x.p=p x.v=v",
+		"SELECT list_transform([1], lambda i: d) AS x FROM input":    "x=d",
 		"SELECT d, d FROM input":                                     "d=d d_1=d",
 		"SELECT v, sum(v) FROM input GROUP BY v":                     "v=v",
 		"SELECT (SELECT e FROM t WHERE t.id = i.id) x FROM input i":  "x=e",

@@ -87,6 +87,33 @@ func TestDoubtfulColumns_StreamsAndIncrementalJobs(t *testing.T) {
 	w.want(w.run("", "run", "SELECT count(*) AS n, max(s) AS s FROM input", "sums"), 0, "n,s\n3,6.2\n")
 }
 
+// These jobs are planned again with columns that come from an earlier plan, and not from a sample.
+func TestDoubtfulColumns_SumContinuesWithInheritedColumns(t *testing.T) {
+	skipWithoutSQL(t)
+	const first, query = "k,v,n\nx,3.10,1\nx,3.9,1\n", "SELECT k, sum(v) AS s, sum(n) AS n FROM input GROUP BY k"
+
+	t.Run("resumed stream", func(t *testing.T) {
+		w := newWorkspace(t, map[string]string{"in/a.csv": first})
+		arguments := []string{"run", "-q", "--follow", "--key", "sums", "--sql", "FROM input", "--sql", query, "in"}
+		w.followUntilOutput("x,7.0,2", arguments...)
+		w.writeFile("in/b.csv", "k,v,n\nx,1.5,1\n")
+		w.followUntilOutput("x,8.5,3", arguments...)
+	})
+	t.Run("grown stream", func(t *testing.T) {
+		w := newWorkspace(t, nil)
+		p := w.followPipe(t, query, "--format", "csv").exchange(first, "k,s,n\nx,7.0,2\n")
+		w.want(p.finish("x,1.5,0.5\n"), 0, "x,8.5,2.5\n")
+	})
+	t.Run("incremental run without the column", func(t *testing.T) {
+		w := newInProcessWorkspace(t, nil)
+		for _, file := range [][2]string{{"in/a.csv", first}, {"in/b.csv", "k,n\nx,1\nx,2\n"}} {
+			w.writeFile(file[0], file[1])
+			w.want(w.run("", "run", "--incremental", "--union-by-name", query, "in", "-o", "out.csv"), 0, "")
+		}
+		w.want(w.run("", "run", "FROM input", "out.csv"), 0, "k,s,n\nx,7.0,5\n")
+	})
+}
+
 func TestDoubtfulColumns_PythonFunctions(t *testing.T) {
 	skipWithoutSQL(t)
 	w := newWorkspace(t, doubtfulFiles)

@@ -37,6 +37,8 @@ type doubtfulCopy struct {
 	field  string
 	origin inputColumn
 	doubt  sqlsplit.Doubt
+	// isInherited means that an earlier plan has already checked the uses of the origin. See addInheritedDoubts.
+	isInherited bool
 }
 
 // findDoubtfulUse implements infer.Request.FindDoubtfulUse with the uses that earlier tries have recorded. It leaves the
@@ -47,6 +49,20 @@ func (p *planner) findDoubtfulUse(in *input, column string, doubt sqlsplit.Doubt
 		in.doubtfulColumns = append(in.doubtfulColumns, c)
 	}
 	return p.doubtfulUses[c.origin]
+}
+
+// addInheritedDoubts adds the doubtful columns that come from an earlier plan instead of a sample, as when a stream
+// resumes. Their kind of doubt is unknown, and they cause no refusal. They count as versions, so that the sums which
+// the earlier plan has converted are converted again.
+func (in *input) addInheritedDoubts() {
+	for _, c := range in.scanPlan.GetColumns() {
+		isKnown := slices.ContainsFunc(in.doubtfulColumns, func(known doubtfulCopy) bool { return known.name == c.GetName() })
+		if c.GetDoubtful() && !isKnown {
+			in.doubtfulColumns = append(in.doubtfulColumns, doubtfulCopy{
+				name: c.GetName(), origin: inputColumn{in.tableName, c.GetName()}, doubt: sqlsplit.DoubtfulVersion, isInherited: true,
+			})
+		}
+	}
 }
 
 // doubtfulColumnsOf returns the doubtful columns in a node's records. An input has none until its types are inferred.
@@ -67,7 +83,7 @@ func (p *planner) doubtfulColumnsOf(n *jobNode) []doubtfulCopy {
 // `use` finds that all of them are UsedAsText.
 func (p *planner) recordValueUses(columns []doubtfulCopy, use func(doubtfulCopy) sqlsplit.Use) (err error) {
 	for _, c := range columns {
-		if found := use(c); found > p.doubtfulUses[c.origin] {
+		if found := use(c); found > p.doubtfulUses[c.origin] && !c.isInherited {
 			p.doubtfulUses[c.origin] = found
 			p.hasNewDoubtfulUses = true
 			err = errNeedsDoubtfulValue
@@ -226,7 +242,7 @@ type typedTable interface {
 
 // checkDoubtsFitOutputTable is like checkDoubtsFit, for the result and the existing table that receives it, if any.
 func (b *stageBuilder) checkDoubtsFitOutputTable(ctx context.Context) (err error) {
-	if len(b.node.doubtfulColumns) == 0 {
+	if !slices.ContainsFunc(b.node.doubtfulColumns, func(c doubtfulCopy) bool { return !c.isInherited }) {
 		return nil
 	}
 

@@ -227,6 +227,7 @@ func (in *input) inferColumnTypes(ctx context.Context) (next *workpb.Plan, _ err
 	in.scanPlan.Columns = t.FileColumns
 	in.scanPlan.Mixed = t.HasMixedSchemas
 	in.scanPlan.PassedOn = t.PassThroughColumns
+	in.addInheritedDoubts()
 	return t.NextRunSchema, nil
 }
 

@@ -23,6 +23,8 @@ func TestParams_RefuseToOrderNumbersAsText(t *testing.T) {
 		"SELECT $a < $a, (SELECT $a) < $b",
 		"SELECT max(v) < $b FROM (SELECT $a v)",
 		"SELECT list_transform([1], x -> x > 0 AND $a < $b)",
+		"SELECT list_filter([$a], x -> x > $b)",
+		"SELECT list_transform([1], x -> $a)[1] > $b",
 		"CREATE MACRO smaller(x, y) AS least(x, y); SELECT smaller($a, $b)",
 	} {
 		w.want(w.run("", run(query)...), 1, "", "$a and $b look like numbers", "$a::DOUBLE")

@@ -42,8 +42,6 @@ type ColumnUses struct {
 	findsCastsByLocation bool
 	// copiedExpressions are the expressions that the trace has reached with TextCopied.
 	copiedExpressions []jsonObject
-	// textReferenceUses are the uses of the references to text that point to no column, as in the body of a lambda.
-	textReferenceUses []fieldUse
 }
 
 // fieldUse describes how a query uses a column, or one field of a STRUCT column.
@@ -67,6 +65,21 @@ func newFieldPath(fields ...string) (path fieldPath) {
 // overlaps reports whether one of the two fields contains the other.
 func (p fieldPath) overlaps(other fieldPath) bool {
 	return strings.HasPrefix(string(p), string(other)) || strings.HasPrefix(string(other), string(p))
+}
+
+// existsIn reports whether a type has the field. The fields of a list or a map are those of its entries.
+func (p fieldPath) existsIn(typ jsonObject) bool {
+	if p == "" {
+		return true
+	}
+	info := objectField(typ, "type_info")
+	if entry := objectField(info, "child_type"); entry != nil {
+		return p.existsIn(entry)
+	}
+	return slices.ContainsFunc(objectsField(info, "child_types"), func(member jsonObject) bool {
+		rest, matches := strings.CutPrefix(string(p), string(newFieldPath(stringField(member, "first"))))
+		return matches && fieldPath(rest).existsIn(objectField(member, "second"))
+	})
 }
 
 // ColumnUses finds the uses of all columns.
@@ -247,20 +260,24 @@ func (u *ColumnUses) traceExpression(v any, in []columnID, use fieldUse) {
 		if use.text == TextCopied {
 			u.copiedExpressions = append(u.copiedExpressions, v)
 		}
+		// A function such as map_entries rearranges fields. Any part of its operand may then be the one that is needed.
+		if typ := objectField(v, "return_type"); u.textTracing != tracesNoText && typ != nil && !use.path.existsIn(typ) {
+			use.path = ""
+		}
 
 		if id, isReference := u.plan.referencedColumn(v, in); isReference {
 			use.kind = UseComputed
 			u.traceColumn(id, use)
-		} else if v["expression_class"] == "BOUND_REF" && holdsText(v) {
-			u.textReferenceUses = append(u.textReferenceUses, use)
 		} else if of, name := parseStructExtract(v); of != nil {
 			use.path = newFieldPath(name) + use.path
 			u.traceExpression(of, in, use)
 		} else {
 			for key := range v {
-				// Skip lambdas. Their references point to the lambda's arguments, not to the input columns.
+				// The references in a lambda point to the lambda's arguments, not to the input columns.
 				if key != "function_data" {
 					u.traceOperands(v, key, in, use)
+				} else if body := lambdaBody(v); body != nil && u.textTracing != tracesNoText {
+					u.traceExpression(body, u.plan.lambdaColumns(v, in), use)
 				}
 			}
 		}
@@ -279,7 +296,7 @@ func (p *Plan) referencedColumn(e jsonObject, in []columnID) (_ columnID, isRefe
 		binding := objectField(e, "binding")
 		for _, id := range in {
 			o := p.columns[id].producer
-			if o.planJSON["table_index"] == binding["table_index"] && int(id-o.firstNewColumn) == jsonInt(binding["column_index"]) {
+			if o != nil && o.planJSON["table_index"] == binding["table_index"] && int(id-o.firstNewColumn) == jsonInt(binding["column_index"]) {
 				return id, true
 			}
 		}

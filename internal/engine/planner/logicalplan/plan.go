@@ -27,13 +27,14 @@ type jsonObject = map[string]any
 // Plan is a simplified tree of a query's operators. For each operator, it records which rows must be in the same
 // batch.
 type Plan struct {
-	rootJSON       jsonObject
-	root           *operator
-	columns        []column         // indexed by columnID
-	columnsByTable [][]columnID     // the columns of each placeholder table; nil for a table that isn't scanned
-	ctesByIndex    map[int]*ctePlan // the WITH queries, keyed by DuckDB's table index
-	leafCount      int              // the number of leaf operators read so far
-	err            error            // the error for the first part of the plan that is not understood
+	rootJSON        jsonObject
+	root            *operator
+	columns         []column               // indexed by columnID
+	columnsByTable  [][]columnID           // the columns of each placeholder table; nil for a table that isn't scanned
+	ctesByIndex     map[int]*ctePlan       // the WITH queries, keyed by DuckDB's table index
+	columnsByLambda map[uintptr][]columnID // see lambdaColumns; keyed by the address of the call
+	leafCount       int                    // the number of leaf operators read so far
+	err             error                  // the error for the first part of the plan that is not understood
 }
 
 // ctePlan is the plan of a WITH query.
@@ -127,6 +128,7 @@ func Parse(document string, tableCount int) (*Plan, error) {
 	}
 
 	p := &Plan{rootJSON: root, columnsByTable: make([][]columnID, tableCount), ctesByIndex: map[int]*ctePlan{}}
+	p.columnsByLambda = map[uintptr][]columnID{}
 	p.root = p.parseOperator(root)
 	p.markColumnsRead(p.root.outputColumns...)
 	return p, p.err

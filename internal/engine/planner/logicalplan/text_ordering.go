@@ -90,10 +90,10 @@ func (f *textOrderingFinder) search(v any, in []columnID) {
 	}
 
 	for _, key := range slices.Sorted(maps.Keys(e)) {
-		if key == "function_data" { // references inside a lambda point to the lambda's arguments
-			f.search(e[key], nil)
-		} else {
+		if key != "function_data" {
 			f.search(e[key], in)
+		} else if body := lambdaBody(e); body != nil {
+			f.search(body, f.plan.lambdaColumns(e, in))
 		}
 	}
 }

@@ -146,34 +146,9 @@ func (u *ColumnUses) operandUse(parent jsonObject, key string, index int, in []c
 	case class == "BOUND_COMPARISON" && key == "right":
 		return u.comparisonUse(stringField(parent, "type"), parent["left"], in)
 	case key == "children", key == "child":
-		return u.withLambdaUses(parent, use, u.argumentUse(parent, index, in, use))
+		return u.argumentUse(parent, index, in, use)
 	}
 	return fieldUse{}
-}
-
-// withLambdaUses adds what a call's lambda, if any, does with text to the use of an argument. The arguments are the
-// list and the columns that the lambda captures, and any reference in the lambda counts as one to each of them.
-func (u *ColumnUses) withLambdaUses(call jsonObject, callUse, argumentUse fieldUse) fieldUse {
-	lambda := objectField(objectField(call, "function_data"), "lambda_expr")
-	if lambda == nil {
-		return argumentUse
-	}
-
-	body := u.plan.newTextTrace(u.textTracing)
-	body.findsCastsByLocation = u.findsCastsByLocation
-	body.traceExpression(lambda, nil, callUse)
-	for _, use := range body.textReferenceUses {
-		switch use.text &^= textSpellingIgnored; {
-		case use.text == 0:
-		case argumentUse.text == 0:
-			argumentUse = use
-		case use.path == argumentUse.path:
-			argumentUse.text |= use.text
-		default:
-			argumentUse = fieldUse{text: argumentUse.text | use.text}
-		}
-	}
-	return argumentUse
 }
 
 func (u *ColumnUses) isExplicitCast(cast jsonObject) bool {
@@ -209,6 +184,10 @@ func (u *ColumnUses) argumentUse(call jsonObject, index int, in []columnID, use 
 	isNested := isNestedArgument(call, index) && !isListAggregate
 	searchesList := slices.Contains(membershipFunctions, name) && isNestedArgument(call, 0)
 	switch {
+	case lambdaBody(call) != nil:
+		if returnsArgument(call, index) {
+			return use
+		}
 	case slices.Contains(orderingFunctions, name) && use.text == TextCopied && holdsText(call):
 		return use
 	case slices.Contains(orderingFunctions, name), slices.Contains(pickingFunctions, name):

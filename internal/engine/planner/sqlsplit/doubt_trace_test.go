@@ -3,6 +3,7 @@
 package sqlsplit
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -73,7 +74,14 @@ func TestTraceDoubts_FindsComputedColumns(t *testing.T) {
 			SELECT v, count(*), sum(v), round(avg(v), 2), sum(id) FROM input GROUP BY v HAVING sum(v) > 1 ORDER BY avg(v)
 			SELECT list_filter([d, p], lambda x: x LIKE '0%' AND x <> s), list_transform([v], lambda x: x::DOUBLE + id) FROM input
 			SELECT list_filter([d], lambda x, i: i > id), max(list_transform([1], lambda x: upper(p))) FROM input GROUP BY 1
-			SELECT list_filter(list(input), lambda r: r.s > 'a' AND r.d LIKE '0%') FROM input
+			SELECT list_filter(list(input), lambda r: r.s > 'a' AND r.id > 1 AND r.d LIKE '0%') FROM input
+			SELECT list_filter(list(input), lambda r: r.id > 1)[1].s FROM input ORDER BY 1
+			SELECT list_filter([s], lambda x: x > 'a' AND strptime(d, '%d/%m/%Y') > DATE '2026-01-15') FROM input
+			SELECT list_reduce([s], lambda a, b, i: if(a < b AND i > 1, d, p), s) FROM input
+			SELECT max(list_transform([d], lambda x: upper(x))) FROM input
+			SELECT list_transform([d], lambda x: list_filter([s], lambda y: y > 'a' AND x = p)) FROM input
+			WITH RECURSIVE r(n, x) AS (SELECT id, s FROM input UNION ALL SELECT n + 1, list_transform([{'a': s}], lambda e: if(e.a = x, e.a, x))[1] FROM r, input WHERE n < 3) FROM r ORDER BY x
+			WITH RECURSIVE r(n, x) AS (SELECT id, s FROM input UNION ALL SELECT n + 1, map_entries(map([x], [x]))[1].key FROM r WHERE n < 3) FROM r ORDER BY x
 			SELECT list_filter(string_split(d, '/'), lambda x: x > '01') FROM input
 			SELECT *, sum(v) OVER (ORDER BY id) FROM input`,
 		"d": `FROM input ORDER BY d
@@ -121,7 +129,14 @@ func TestTraceDoubts_FindsComputedColumns(t *testing.T) {
 			SELECT list_transform([[d]], lambda l: list_filter(l, lambda x: x > s)) FROM input
 			SELECT list_filter(list(input), lambda r: r.d > '02') FROM input
 			SELECT list_filter(list({'a': s, 'b': d}), lambda r: r.a > 'a' AND r.b > '02') FROM input
-			SELECT max(list_transform([{'a': d}], lambda r: {'x': r.a})[1].x) FROM input
+			SELECT max(list_transform([input], lambda r: {'x': r.d, 'y': r.p})[1].x) FROM input
+			SELECT list_filter(['2026-03-04'], lambda x: x = d) FROM input
+			SELECT list_filter([p], lambda x, i: x <> v AND s > d AND i > 1) FROM input
+			SELECT list_reduce([s], lambda a, b: if(a > 'a', b, p), d) FROM input
+			SELECT list_reduce([s], lambda a, b, i: if(d > 'a', b, p), v) FROM input
+			SELECT max(list_reduce([d], lambda a, b: s)), max(list_filter([s], lambda x: x = p)) FROM input
+			SELECT list_transform([d], lambda x, i: list_transform([p], lambda y: list_filter([v], lambda z: x > s AND y = z))) FROM input
+			FROM input WHERE map_entries(map([s], [{'a': d}]))[1].value.a > '02'
 			FROM input ORDER BY (id, d)
 			SELECT max(r['inner'].d) FROM (SELECT {'inner': {'d': d}} AS r FROM input)
 			FROM input, unnest([d, s]) u(x) ORDER BY x
@@ -156,6 +171,18 @@ func TestTraceDoubts_FindsComputedColumns(t *testing.T) {
 				t.Errorf("%s: computes with %q and may with %q, want %q", strings.TrimSpace(query), got, names(trace.Suspected), want)
 			}
 		}
+	}
+}
+
+// A trace that visited a lambda once for each captured column would never finish.
+func TestTraceDoubts_DeeplyNestedLambdas(t *testing.T) {
+	expression := "greatest(d, s) || p || v"
+	for i := range 20 {
+		expression = fmt.Sprintf("list_transform([s], lambda x%d: %s)", i, expression)
+	}
+	trace, names := traceTestDoubts(t, openTestDB(t), "SELECT "+expression+" FROM input", true)
+	if got := names(trace.Computed); got != "d" {
+		t.Errorf("computes with %q, want d", got)
 	}
 }
 

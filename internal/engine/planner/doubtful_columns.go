@@ -143,6 +143,7 @@ func (b *stageBuilder) traceQueryDoubts(ctx context.Context, query string) (_ st
 			return "", nil, err
 		}
 	}
+	b.tracedQueries[query] = trace.Query
 	b.node.tracedNames = trace.ResultNames
 	for part, indexes := range trace.CopiesByResult {
 		for _, c := range pick(indexes) {

@@ -190,6 +190,7 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 		prefixes:          &source.Prefixes{},
 		listingsByTable:   map[*workpb.Table]*workpb.ListedTable{},
 		doubtfulUses:      map[inputColumn]sqlsplit.Use{},
+		tracedQueries:     map[string]string{},
 	}
 	p.openSinks(job)
 	return p
@@ -318,6 +319,8 @@ type planner struct {
 	// doubtfulUses holds what the job is known to do with its doubtful columns. All tries at planning share it.
 	doubtfulUses       map[inputColumn]sqlsplit.Use
 	hasNewDoubtfulUses bool // this try has added to doubtfulUses
+	// tracedQueries maps the job's queries to their sqlsplit.DoubtTrace.Query, if they read doubtful columns.
+	tracedQueries map[string]string
 
 	source            *input            // nil until it is opened
 	tableInputsByName map[string]*input // the tables that have been opened, by name

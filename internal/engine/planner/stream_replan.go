@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -93,6 +94,9 @@ func (p *planner) checkStateIgnoresGrowth(ctx context.Context) error {
 	stream := p.plan.GetStages()[0].GetSteps()[0].GetStream()
 	if len(queries) == 0 || len(stream.GetKept()) == 0 && len(stream.GetStateful()) == 0 {
 		return nil
+	}
+	for i, query := range queries {
+		queries[i] = cmp.Or(p.tracedQueries[query], query)
 	}
 	if rest := p.spec.GetStages()[len(queries):]; len(rest) > 0 && len(rest[0].GetPythonOptions().GetStateBy()) > 0 {
 		var keys []string

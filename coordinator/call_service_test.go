@@ -405,7 +405,7 @@ func TestServe_StreamThatIsNotReadBlocksNoOther(t *testing.T) {
 		conn, err := grpc.NewClient("passthrough:///"+firstAddress, append(w.c.config.PeerDialOptions, grpc.WithStaticStreamWindowSize(64<<10))...)
 		must.OK(w, err)
 		w.conn.Close()
-		w.conn = conn
+		w.conn, w.client = conn, api.NewClient(conn)
 
 		w.attachWithFunctions("slow", "f").serve("f", math.MaxUint32)
 		var last *pendingCall

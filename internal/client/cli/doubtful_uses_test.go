@@ -189,7 +189,8 @@ func TestDoubtfulColumns_SumRefusesToRoundLargeNumber(t *testing.T) {
 	skipWithoutSQL(t)
 	w := newInProcessWorkspace(t, map[string]string{
 		"late.csv": "k,v\nx,3.10\nx,3.1\n" + strings.Repeat("x,1\n", 600_000) +
-			"id,9007199254740993\ncents,-90071992547409.93\nround,1e20\nshort,1234567890123.4500\nsmall,0.30000000000000004\n",
+			"id,9007199254740993\ncents,-90071992547409.93\nround,1e20\nshort,1234567890123.4500\nsmall,0.30000000000000004\n" +
+			"grouped,9_007_199_254_740_993\n",
 		"mixed.csv": "v,id\n3.10,9007199254740993\n3.9,abc\n",
 	})
 	sumOf := func(key string) commandResult {
@@ -197,10 +198,12 @@ func TestDoubtfulColumns_SumRefusesToRoundLargeNumber(t *testing.T) {
 	}
 	w.want(sumOf("id"), 1, "", "9007199254740993 is too large for a DOUBLE")
 	w.want(sumOf("cents"), 1, "", "-90071992547409.93 is too large for a DOUBLE")
+	w.want(sumOf("grouped"), 1, "", "9_007_199_254_740_993 is not a number")
 	w.want(sumOf("round"), 0, "s\n1e+20\n")
 	w.want(sumOf("short"), 0, "s\n1234567890123.45\n")
 	w.want(sumOf("small"), 0, "s\n0.30000000000000004\n")
 
+	// This puts an ID in the same column as the versions.
 	const mix = "UNPIVOT (FROM input WHERE id <> 'abc') ON v, id"
 	w.want(w.run("", "run", "mixed.csv", "--sql", mix, "--sql", "SELECT sum(value) FROM input"), 1, "", "9007199254740993 is too large")
 }

@@ -50,7 +50,8 @@ func (t *doubtTracer) findSumsOfVersions(ctx context.Context, root node) (found 
 	return found
 }
 
-// isPlainVersion is false for a version in a list, a STRUCT or a MAP, because a sum might read another of its texts.
+// isPlainVersion reports whether c is a DoubtfulVersion that isn't nested. In a list, a STRUCT or a MAP, a sum could read
+// other text, such as an ID.
 func (t *doubtTracer) isPlainVersion(c DoubtfulColumn) bool {
 	typ := format.FindColumn(t.tables[c.Table], c.Name).GetType()
 	return c.Doubt == DoubtfulVersion && (typ == "VARCHAR" || typ == "JSON")
@@ -70,10 +71,12 @@ func withNumericArguments(root node, sums []string, convert func(argument node) 
 func castToDouble(argument node) node { return castNode(argument, "DOUBLE") }
 
 // checkedCast casts __text to a DOUBLE, but refuses a number that would become infinity, or that has more than 15
-// significant digits and is large enough to lose cents.
-const checkedCast = `CASE WHEN abs(CAST(__text AS DOUBLE)) >= 1e13
+// significant digits and is at least 1e13, from where these digits don't include the cents. It also refuses underscores,
+// because DuckDB casts 9_007_199_254_740_993 to 9.
+const checkedCast = `CASE WHEN contains(__text, '_') THEN error(left(__text, 60) || ' is not a number; correct it, or filter it out')
+	WHEN abs(CAST(__text AS DOUBLE)) >= 1e13
 		AND regexp_matches(replace(__text, '.', ''), if(isinf(CAST(__text AS DOUBLE)), '[0-9]', '[1-9][0-9]{14,}[1-9]'))
-	THEN error(left(__text, 60) || ' is too large for a DOUBLE to hold exactly; cast the column before you add it up, or filter it out')
+	THEN error(left(__text, 60) || ' is too large for a DOUBLE to add up safely; cast the column to a type such as DECIMAL(38, 2), or filter it out')
 	ELSE CAST(__text AS DOUBLE) END`
 
 // parseCheckedCast returns a function that applies checkedCast to an argument. A column is substituted directly.

@@ -114,6 +114,17 @@ func TestDoubtfulColumns_SumContinuesWithInheritedColumns(t *testing.T) {
 	})
 }
 
+func TestDoubtfulColumns_ChangedQueryDoesNotSumInheritedColumn(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, map[string]string{"in/a.jsonl": `{"k":"x","v":"1,500"}` + "\n" + `{"k":"x","v":"2.250,75"}` + "\n"})
+	w.want(w.run("", "run", "--incremental", "SELECT k, v, 0::DOUBLE AS s FROM input", "in", "-o", "out/"), 0, "")
+
+	withoutValue := strings.Repeat(`{"k":"x"}`+"\n", 400_000) // keeps the value out of the sample
+	w.writeFile("in/b.jsonl", withoutValue+`{"k":"x","v":"1.500"}`+"\n"+withoutValue)
+	const sums = "SELECT k, v, sum(v) AS s FROM batch GROUP BY k, v"
+	w.want(w.run("", "run", "--incremental", "--if-changed", "keep", sums, "in", "-o", "out/"), 1, "", "sum(VARCHAR)")
+}
+
 func TestDoubtfulColumns_PythonFunctions(t *testing.T) {
 	skipWithoutSQL(t)
 	w := newWorkspace(t, doubtfulFiles)

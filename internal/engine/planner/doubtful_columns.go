@@ -55,6 +55,9 @@ func (p *planner) findDoubtfulUse(in *input, column string, doubt sqlsplit.Doubt
 // resumes. Their kind of doubt is unknown, and they cause no refusal. They count as versions, so that the sums which
 // the earlier plan has converted are converted again.
 func (in *input) addInheritedDoubts() {
+	if in.inferred.HasQueryChanged { // no earlier plan has checked this query's sums
+		return
+	}
 	for _, c := range in.scanPlan.GetColumns() {
 		isKnown := slices.ContainsFunc(in.doubtfulColumns, func(known doubtfulCopy) bool { return known.name == c.GetName() })
 		if c.GetDoubtful() && !isKnown {

@@ -67,13 +67,17 @@ func (p fieldPath) overlaps(other fieldPath) bool {
 	return strings.HasPrefix(string(p), string(other)) || strings.HasPrefix(string(other), string(p))
 }
 
-// existsIn reports whether a type has the field. The fields of a list or a map are those of its entries.
+// existsIn reports whether a type has the field. The fields of a list are those of its elements, and the fields of a
+// map those of its values.
 func (p fieldPath) existsIn(typ jsonObject) bool {
 	if p == "" {
 		return true
 	}
 	info := objectField(typ, "type_info")
 	if entry := objectField(info, "child_type"); entry != nil {
+		if keyAndValue := objectsField(objectField(entry, "type_info"), "child_types"); typ["id"] == "MAP" && len(keyAndValue) == 2 {
+			entry = objectField(keyAndValue[1], "second")
+		}
 		return p.existsIn(entry)
 	}
 	return slices.ContainsFunc(objectsField(info, "child_types"), func(member jsonObject) bool {
@@ -260,7 +264,8 @@ func (u *ColumnUses) traceExpression(v any, in []columnID, use fieldUse) {
 		if use.text == TextCopied {
 			u.copiedExpressions = append(u.copiedExpressions, v)
 		}
-		// A function such as map_entries rearranges fields. Any part of its operand may then be the one that is needed.
+		// If a function has rearranged fields, any part of its operand may be the one that is needed. Dropping the path
+		// also keeps it from growing forever in a recursive query.
 		if typ := objectField(v, "return_type"); u.textTracing != tracesNoText && typ != nil && !use.path.existsIn(typ) {
 			use.path = ""
 		}

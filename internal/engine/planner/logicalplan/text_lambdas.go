@@ -46,13 +46,13 @@ func (p *Plan) lambdaColumns(call jsonObject, in []columnID) []columnID {
 
 	arguments, _ := call["children"].([]any)
 	own := min(ownArgumentCount(call), len(arguments))
-	var sources [][]any // for each column, the arguments from which its values come
+	var sources [][]any // for each column, the expressions from which its values come
 	if objectField(call, "function_data")["has_index"] == true {
 		sources = append(sources, nil)
 	}
 	sources = append(sources, arguments[:min(own, 1)])
 	if slices.Contains(reducingFunctions, stringField(call, "name")) {
-		sources = append(sources, arguments[:own])
+		sources = append(sources, []any{call}) // the accumulator takes any value that the call can return
 	}
 	sources = slices.AppendSeq(sources, slices.Chunk(arguments[own:], 1))
 

@@ -107,7 +107,7 @@ var (
 	// carryingFunctions are the other functions that return values of their arguments, alone or inside a nested value.
 	// Trimming counts too, because it doesn't change how a text is read.
 	carryingFunctions = strings.Fields(`mode approx_top_k list array_agg list_value list_pack array_value unpivot_list row
-		trim ltrim rtrim BOUND_UNNEST`)
+		list_resize array_resize union_value trim ltrim rtrim BOUND_UNNEST`)
 	// listAggregateFunctions apply the aggregate that their second argument names to a list.
 	listAggregateFunctions = strings.Fields(`list_aggr list_aggregate array_aggr array_aggregate aggregate`)
 	// membershipFunctions search their first argument, if it is a list, for the second.
@@ -198,10 +198,11 @@ func (u *ColumnUses) argumentUse(call jsonObject, index int, in []columnID, use 
 		}
 		return u.comparisonUse("COMPARE_EQUAL", arguments[0], in)
 	case name == "struct_pack":
-		field := newFieldPath(structFieldNames(call)[index])
-		if field.overlaps(use.path) {
-			return fieldUse{text: use.text, path: fieldPath(strings.TrimPrefix(string(use.path), string(field)))}
-		}
+		return use.ofField(structFieldNames(call)[index])
+	case (name == "struct_insert" || name == "struct_update") && index > 0:
+		return use.ofField(stringField(objectsField(call, "children")[index], "alias"))
+	case name == "struct_insert", name == "struct_update":
+		return use
 	case name == "struct_extract_at" && index == 0:
 		operands := objectsField(call, "children")
 		names, position := structFieldNames(operands[0]), jsonInt(objectField(operands[1], "value")["value"])
@@ -209,15 +210,28 @@ func (u *ColumnUses) argumentUse(call jsonObject, index int, in []columnID, use 
 			use.path = newFieldPath(names[position-1]) + use.path
 		}
 		return use
+	case name == "array_extract" && index == 0 && isStructSubscript(call):
+		use.path = newFieldPath(constantText(objectsField(call, "children")[1])) + use.path
+		return use
 	case slices.Contains(carryingFunctions, name):
 		return use
 	case isNested && holdsText(call):
-		if len(structFieldNames(objectsField(call, "children")[index])) > 0 {
-			use.path = "" // a call such as s['a'] has other fields than its argument
+		isStruct := len(structFieldNames(objectsField(call, "children")[index])) > 0
+		if isStruct || name == "map_entries" || name == "map_from_entries" {
+			use.path = "" // the call has other fields than its argument
 		}
 		return use
 	}
 	return fieldUse{}
+}
+
+// ofField returns the use of a STRUCT's field, given the use of the STRUCT.
+func (use fieldUse) ofField(name string) fieldUse {
+	field := newFieldPath(name)
+	if !field.overlaps(use.path) {
+		return fieldUse{}
+	}
+	return fieldUse{text: use.text, path: fieldPath(strings.TrimPrefix(string(use.path), string(field)))}
 }
 
 var dateConstantPattern = regexp.MustCompile(`^\s*\d{4}[-/.]\d\d?[-/.]\d`)
@@ -259,11 +273,17 @@ func constantText(e jsonObject) string { return stringField(objectField(e, "valu
 // holdsText reports whether an expression's type is VARCHAR, or a nested type that contains a VARCHAR.
 func holdsText(e jsonObject) bool { return hasStringWithPrefix(e["return_type"], "VARCHAR") }
 
+// isStructSubscript reports whether a call of array_extract has the form s['a'].
+func isStructSubscript(call jsonObject) bool {
+	operands := objectsField(call, "children")
+	return len(operands) == 2 && len(structFieldNames(operands[0])) > 0 && constantText(operands[1]) != ""
+}
+
 func isNestedArgument(call jsonObject, index int) bool {
 	arguments, _ := call["children"].([]any)
 	if index >= len(arguments) {
 		return false
 	}
 	argument, _ := arguments[index].(jsonObject)
-	return slices.Contains([]string{"LIST", "ARRAY", "STRUCT", "MAP"}, stringField(objectField(argument, "return_type"), "id"))
+	return slices.Contains([]string{"LIST", "ARRAY", "STRUCT", "MAP", "UNION"}, stringField(objectField(argument, "return_type"), "id"))
 }

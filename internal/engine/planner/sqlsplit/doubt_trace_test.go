@@ -77,7 +77,10 @@ func TestTraceDoubts_FindsComputedColumns(t *testing.T) {
 			SELECT list_filter(list(input), lambda r: r.s > 'a' AND r.id > 1 AND r.d LIKE '0%') FROM input
 			SELECT list_filter(list(input), lambda r: r.id > 1)[1].s FROM input ORDER BY 1
 			SELECT list_filter([s], lambda x: x > 'a' AND strptime(d, '%d/%m/%Y') > DATE '2026-01-15') FROM input
-			SELECT list_reduce([s], lambda a, b, i: if(a < b AND i > 1, d, p), s) FROM input
+			SELECT list_reduce([s], lambda a, b, i: if(b > 'a' AND i > 1, d, p), s) FROM input
+			SELECT list_filter(list(input), lambda r: r['s'] > 'x') FROM input
+			SELECT max(m['x'].s), max(map_values(m)[1].s) FROM (SELECT map([s], [input]) AS m FROM input)
+			SELECT max(struct_insert({'a': s}, b := d).a) FROM input
 			SELECT max(list_transform([d], lambda x: upper(x))) FROM input
 			SELECT list_transform([d], lambda x: list_filter([s], lambda y: y > 'a' AND x = p)) FROM input
 			WITH RECURSIVE r(n, x) AS (SELECT id, s FROM input UNION ALL SELECT n + 1, list_transform([{'a': s}], lambda e: if(e.a = x, e.a, x))[1] FROM r, input WHERE n < 3) FROM r ORDER BY x
@@ -132,10 +135,16 @@ func TestTraceDoubts_FindsComputedColumns(t *testing.T) {
 			SELECT max(list_transform([input], lambda r: {'x': r.d, 'y': r.p})[1].x) FROM input
 			SELECT list_filter(['2026-03-04'], lambda x: x = d) FROM input
 			SELECT list_filter([p], lambda x, i: x <> v AND s > d AND i > 1) FROM input
-			SELECT list_reduce([s], lambda a, b: if(a > 'a', b, p), d) FROM input
+			SELECT list_reduce([s], lambda a, b: if(a > 'a', b, s), d) FROM input
 			SELECT list_reduce([s], lambda a, b, i: if(d > 'a', b, p), v) FROM input
 			SELECT max(list_reduce([d], lambda a, b: s)), max(list_filter([s], lambda x: x = p)) FROM input
 			SELECT list_transform([d], lambda x, i: list_transform([p], lambda y: list_filter([v], lambda z: x > s AND y = z))) FROM input
+			SELECT list_reduce([s], lambda a, b: if(a > b, d, s)) FROM input
+			SELECT max(struct_insert({'a': s}, b := d, c := p).b) FROM input
+			SELECT max(struct_update({'a': s}, a := d).a) FROM input
+			SELECT max(list_resize([s], 2, d)) FROM input
+			SELECT max(union_value(a := d).a) FROM input
+			SELECT max(map_entries(map([s], [{'value': s, 'a': d}]))[1].value) FROM input
 			FROM input WHERE map_entries(map([s], [{'a': d}]))[1].value.a > '02'
 			FROM input ORDER BY (id, d)
 			SELECT max(r['inner'].d) FROM (SELECT {'inner': {'d': d}} AS r FROM input)

@@ -122,6 +122,7 @@ func TestWatchdog_HungLeaderWithoutStandbyRecovers(t *testing.T) {
 		defer wake()
 		_, err := w.client.Cancel(w.ctx, id, "")
 		w.wantError("a call", err, api.Unavailable)
+		synctest.Wait() // the watchdog ends the calls before it sets IsHung
 		if w.isServing(leaderHealthService) || w.isServing("") || w.c.IsServingAsLeader() || !w.c.IsHung() {
 			t.Error("the hung leader reports that it serves")
 		}

@@ -76,7 +76,7 @@ func castToDouble(argument node) node { return castNode(argument, "DOUBLE") }
 const checkedCast = `CASE WHEN contains(__text, '_') THEN error(left(__text, 60) || ' is not a number; correct it, or filter it out')
 	WHEN abs(CAST(__text AS DOUBLE)) >= 1e13
 		AND regexp_matches(replace(__text, '.', ''), if(isinf(CAST(__text AS DOUBLE)), '[0-9]', '[1-9][0-9]{14,}[1-9]'))
-	THEN error(left(__text, 60) || ' is too large for a DOUBLE to add up safely; cast the column to a type such as DECIMAL(38, 2), or filter it out')
+	THEN error(left(__text, 60) || ' is too large for a DOUBLE to add up safely; cast the column to a type such as DECIMAL(38, 9), or filter it out')
 	ELSE CAST(__text AS DOUBLE) END`
 
 // parseCheckedCast returns a function that applies checkedCast to an argument. A column is substituted directly.

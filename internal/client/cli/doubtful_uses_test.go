@@ -116,13 +116,32 @@ func TestDoubtfulColumns_SumContinuesWithInheritedColumns(t *testing.T) {
 
 func TestDoubtfulColumns_ChangedQueryDoesNotSumInheritedColumn(t *testing.T) {
 	skipWithoutSQL(t)
-	w := newInProcessWorkspace(t, map[string]string{"in/a.jsonl": `{"k":"x","v":"1,500"}` + "\n" + `{"k":"x","v":"2.250,75"}` + "\n"})
-	w.want(w.run("", "run", "--incremental", "SELECT k, v, 0::DOUBLE AS s FROM input", "in", "-o", "out/"), 0, "")
+	const sums, refusal = "SELECT k, v, sum(v) AS s FROM batch GROUP BY k, v", "kept its text in earlier runs"
+	const firstJSON, firstCSV = `{"k":"x","v":"1,500"}` + "\n" + `{"k":"x","v":"2.250,75"}` + "\n", "k;v\nx;1.500\nx;2.250\n"
+	for _, test := range []struct{ name, extension, first, header, sampled, hidden, wantError string }{
+		{"no field", ".jsonl", firstJSON, "", `{"k":"x"}`, `{"k":"x","v":"1.500"}`, "sum(VARCHAR)"},
+		{"nulls", ".jsonl", firstJSON, "", `{"k":"x","v":null}`, `{"k":"x","v":"1.500"}`, refusal},
+		{"empty fields", ".csv", firstCSV, "k;v\n", "x;", "x;1.500", refusal},
+		{"integers", ".csv", firstCSV, "k;v\n", "x;7", "x;1.500", refusal},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			w := newInProcessWorkspace(t, map[string]string{"in/a" + test.extension: test.first})
+			w.want(w.run("", "run", "--incremental", "SELECT k, v, 0::DOUBLE AS s FROM input", "in", "-o", "out/"), 0, "")
 
-	withoutValue := strings.Repeat(`{"k":"x"}`+"\n", 400_000) // keeps the value out of the sample
-	w.writeFile("in/b.jsonl", withoutValue+`{"k":"x","v":"1.500"}`+"\n"+withoutValue)
-	const sums = "SELECT k, v, sum(v) AS s FROM batch GROUP BY k, v"
-	w.want(w.run("", "run", "--incremental", "--if-changed", "keep", sums, "in", "-o", "out/"), 1, "", "sum(VARCHAR)")
+			padding := strings.Repeat(test.sampled+"\n", 4<<20/len(test.sampled)) // keeps the value out of the sample
+			w.writeFile("in/b"+test.extension, test.header+padding+test.hidden+"\n"+padding)
+			w.want(w.run("", "run", "--incremental", "--if-changed", "keep", sums, "in", "-o", "out/"), 1, "", test.wantError)
+		})
+	}
+}
+
+func TestDoubtfulColumns_ChangedQuerySumsEvidentDecimals(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, map[string]string{"in/a.csv": "v\n3.10\n3.9\n"})
+	w.want(w.run("", "run", "--incremental", "SELECT sum(v) AS s FROM batch", "in", "-o", "out/"), 0, "")
+	w.writeFile("in/b.csv", "v\n1.25\n0.5\n")
+	w.want(w.run("", "run", "--incremental", "--if-changed", "keep", "SELECT 2 * sum(v) AS s FROM batch", "in", "-o", "out/"), 0, "")
+	w.want(w.run("", "run", "FROM input ORDER BY s", "out"), 0, "s\n3.5\n7.0\n")
 }
 
 func TestDoubtfulColumns_PythonFunctions(t *testing.T) {

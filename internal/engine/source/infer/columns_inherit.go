@@ -116,11 +116,15 @@ func (in *Input) mergeLastRunType(c, earlier *workpb.Column) {
 func (in *Input) keepEarlierType(c, earlier *workpb.Column) {
 	if detected := in.detectedColumns[c]; detected != nil && earlier.GetDoubtful() && !detected.Doubt.Exists() {
 		detected.Doubt = textreader.Doubt{Kind: textreader.TypeDoubt, Evidence: "kept its text in earlier runs"}
-		// The earlier runs may have summed versions, which needs no more than a cast of plain numbers.
 		isPlain := detected.Notation != textreader.CommaNotation && detected.Notation != textreader.PointNotation
 		if detected.IsEmptyInSample || sqltype.IsNumber(detected.Type) && isPlain {
-			detected.Doubt.Kind = textreader.VersionDoubt
 			detected.Readings = []textreader.Reading{{Type: "DOUBLE"}}
+			// The earlier runs may have summed versions, which needs no more than a cast of plain numbers. A changed
+			// query may be the first to sum the column, so its sample must show that the point is the decimal mark.
+			hasDecimals := !detected.IsEmptyInSample && !sqltype.IsInteger(detected.Type)
+			if hasDecimals || !in.HasQueryChanged {
+				detected.Doubt.Kind = textreader.VersionDoubt
+			}
 		}
 	}
 	c.Type = earlier.GetType()

@@ -114,34 +114,47 @@ func TestDoubtfulColumns_SumContinuesWithInheritedColumns(t *testing.T) {
 	})
 }
 
-func TestDoubtfulColumns_ChangedQueryDoesNotSumInheritedColumn(t *testing.T) {
+// The first run only copies the column. The second file hides a value with two readings behind a sample without any.
+func TestDoubtfulColumns_ChangedQueryDoesNotComputeWithInheritedColumn(t *testing.T) {
 	skipWithoutSQL(t)
-	const sums, refusal = "SELECT k, v, sum(v) AS s FROM batch GROUP BY k, v", "kept its text in earlier runs"
+	const sums, largest = "SELECT k, v, sum(v) AS s FROM batch GROUP BY k, v", "SELECT k, max(v) AS v, 0::DOUBLE AS s FROM batch GROUP BY k"
 	const firstJSON, firstCSV = `{"k":"x","v":"1,500"}` + "\n" + `{"k":"x","v":"2.250,75"}` + "\n", "k;v\nx;1.500\nx;2.250\n"
-	for _, test := range []struct{ name, extension, first, header, sampled, hidden, wantError string }{
-		{"no field", ".jsonl", firstJSON, "", `{"k":"x"}`, `{"k":"x","v":"1.500"}`, "sum(VARCHAR)"},
-		{"nulls", ".jsonl", firstJSON, "", `{"k":"x","v":null}`, `{"k":"x","v":"1.500"}`, refusal},
-		{"empty fields", ".csv", firstCSV, "k;v\n", "x;", "x;1.500", refusal},
-		{"integers", ".csv", firstCSV, "k;v\n", "x;7", "x;1.500", refusal},
+	for _, test := range []struct {
+		name, query, extension, first, header, sampled, hidden string
+		changesWithoutInput                                    bool
+	}{
+		{"no field", sums, ".jsonl", firstJSON, "", `{"k":"x"}`, `{"k":"x","v":"1.500"}`, false},
+		{"no field to order", largest, ".jsonl", firstJSON, "", `{"k":"x"}`, `{"k":"x","v":"9,5"}`, false},
+		{"nulls", sums, ".jsonl", firstJSON, "", `{"k":"x","v":null}`, `{"k":"x","v":"1.500"}`, false},
+		{"empty fields", sums, ".csv", firstCSV, "k;v\n", "x;", "x;1.500", false},
+		{"integers", sums, ".csv", firstCSV, "k;v\n", "x;7", "x;1.500", false},
+		{"integers after the change", sums, ".csv", firstCSV, "k;v\n", "x;7", "x;1.500", true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			w := newInProcessWorkspace(t, map[string]string{"in/a" + test.extension: test.first})
 			w.want(w.run("", "run", "--incremental", "SELECT k, v, 0::DOUBLE AS s FROM input", "in", "-o", "out/"), 0, "")
+			changed := []string{"run", "--incremental", "--if-changed", "keep", test.query, "in", "-o", "out/"}
+			if test.changesWithoutInput {
+				w.want(w.run("", changed...), 0, "")
+			}
 
-			padding := strings.Repeat(test.sampled+"\n", 4<<20/len(test.sampled)) // keeps the value out of the sample
+			padding := strings.Repeat(test.sampled+"\n", 4<<20/len(test.sampled))
 			w.writeFile("in/b"+test.extension, test.header+padding+test.hidden+"\n"+padding)
-			w.want(w.run("", "run", "--incremental", "--if-changed", "keep", sums, "in", "-o", "out/"), 1, "", test.wantError)
+			w.want(w.run("", changed...), 1, "", "the column v, which has kept its text in earlier runs")
 		})
 	}
 }
 
-func TestDoubtfulColumns_ChangedQuerySumsEvidentDecimals(t *testing.T) {
+func TestDoubtfulColumns_ChangedQueryStillSumsVersions(t *testing.T) {
 	skipWithoutSQL(t)
-	w := newInProcessWorkspace(t, map[string]string{"in/a.csv": "v\n3.10\n3.9\n"})
-	w.want(w.run("", "run", "--incremental", "SELECT sum(v) AS s FROM batch", "in", "-o", "out/"), 0, "")
-	w.writeFile("in/b.csv", "v\n1.25\n0.5\n")
-	w.want(w.run("", "run", "--incremental", "--if-changed", "keep", "SELECT 2 * sum(v) AS s FROM batch", "in", "-o", "out/"), 0, "")
-	w.want(w.run("", "run", "FROM input ORDER BY s", "out"), 0, "s\n3.5\n7.0\n")
+	const query = "SELECT k, sum(v) AS s FROM input GROUP BY k"
+	for added, want := range map[string]string{"k,v\nx,4\n": "11.0", "k,v\nx,1.25\n": "8.25", "k,n\nx,4\n": "7.0"} {
+		w := newInProcessWorkspace(t, map[string]string{"in/a.csv": "k,v\nx,3.10\nx,3.9\n"})
+		w.want(w.run("", "run", "--incremental", "--union-by-name", query, "in", "-o", "out.csv"), 0, "")
+		w.writeFile("in/b.csv", added)
+		w.want(w.run("", "run", "--incremental", "--union-by-name", "--if-changed", "keep", query+" ORDER BY k", "in", "-o", "out.csv"), 0, "")
+		w.want(w.run("", "run", "FROM input", "out.csv"), 0, "k,s\nx,"+want+"\n")
+	}
 }
 
 func TestDoubtfulColumns_PythonFunctions(t *testing.T) {

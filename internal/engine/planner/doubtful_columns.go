@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -51,18 +52,16 @@ func (p *planner) findDoubtfulUse(in *input, column string, doubt sqlsplit.Doubt
 	return p.doubtfulUses[c.origin]
 }
 
-// addInheritedDoubts adds the doubtful columns that come from an earlier plan instead of a sample, as when a stream
-// resumes. Their kind of doubt is unknown, and they cause no refusal. They count as versions, so that the sums which
-// the earlier plan has converted are converted again.
+// addInheritedDoubts adds the doubtful columns that inference has left unchecked, because an unchanged stream takes them
+// from an earlier plan, or because that plan doesn't record their kind of doubt. They cause no refusal. An unknown kind
+// counts as versions, so that the sums which the earlier plan has converted are converted again.
 func (in *input) addInheritedDoubts() {
-	if in.inferred.HasQueryChanged { // no earlier plan has checked this query's sums
-		return
-	}
 	for _, c := range in.scanPlan.GetColumns() {
 		isKnown := slices.ContainsFunc(in.doubtfulColumns, func(known doubtfulCopy) bool { return known.name == c.GetName() })
 		if c.GetDoubtful() && !isKnown {
+			doubt := cmp.Or(sqlsplit.Doubt(c.GetDoubt()), sqlsplit.DoubtfulVersion)
 			in.doubtfulColumns = append(in.doubtfulColumns, doubtfulCopy{
-				name: c.GetName(), origin: inputColumn{in.tableName, c.GetName()}, doubt: sqlsplit.DoubtfulVersion, isInherited: true,
+				name: c.GetName(), origin: inputColumn{in.tableName, c.GetName()}, doubt: doubt, isInherited: true,
 			})
 		}
 	}

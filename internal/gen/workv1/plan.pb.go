@@ -26,6 +26,71 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Doubt is the kind of value that a doubtful column may hold.
+type Doubt int32
+
+const (
+	// The kind is not recorded.
+	Doubt_DOUBT_UNSPECIFIED Doubt = 0
+	// A date or time whose order of day and month, or whose century, is unknown.
+	Doubt_DOUBT_DATE Doubt = 1
+	// A number that stands beside markers such as N/A, or that may be a code.
+	Doubt_DOUBT_NUMBER Doubt = 2
+	// A number whose point or comma may separate either decimals or thousands.
+	Doubt_DOUBT_SEPARATOR Doubt = 3
+	// A decimal number that may be a version.
+	Doubt_DOUBT_VERSION Doubt = 4
+	// A date or time that has one reading but keeps its text.
+	Doubt_DOUBT_UNCONVERTED_DATE Doubt = 5
+)
+
+// Enum value maps for Doubt.
+var (
+	Doubt_name = map[int32]string{
+		0: "DOUBT_UNSPECIFIED",
+		1: "DOUBT_DATE",
+		2: "DOUBT_NUMBER",
+		3: "DOUBT_SEPARATOR",
+		4: "DOUBT_VERSION",
+		5: "DOUBT_UNCONVERTED_DATE",
+	}
+	Doubt_value = map[string]int32{
+		"DOUBT_UNSPECIFIED":      0,
+		"DOUBT_DATE":             1,
+		"DOUBT_NUMBER":           2,
+		"DOUBT_SEPARATOR":        3,
+		"DOUBT_VERSION":          4,
+		"DOUBT_UNCONVERTED_DATE": 5,
+	}
+)
+
+func (x Doubt) Enum() *Doubt {
+	p := new(Doubt)
+	*p = x
+	return p
+}
+
+func (x Doubt) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Doubt) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_work_v1_plan_proto_enumTypes[0].Descriptor()
+}
+
+func (Doubt) Type() protoreflect.EnumType {
+	return &file_millrace_work_v1_plan_proto_enumTypes[0]
+}
+
+func (x Doubt) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Doubt.Descriptor instead.
+func (Doubt) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{0}
+}
+
 // Notation says which separators the numbers of a CSV column have.
 type Notation int32
 
@@ -67,11 +132,11 @@ func (x Notation) String() string {
 }
 
 func (Notation) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[0].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[1].Descriptor()
 }
 
 func (Notation) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[0]
+	return &file_millrace_work_v1_plan_proto_enumTypes[1]
 }
 
 func (x Notation) Number() protoreflect.EnumNumber {
@@ -80,7 +145,7 @@ func (x Notation) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Notation.Descriptor instead.
 func (Notation) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{0}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{1}
 }
 
 // Unit is the unit of a fragment's positions.
@@ -124,11 +189,11 @@ func (x Unit) String() string {
 }
 
 func (Unit) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[1].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[2].Descriptor()
 }
 
 func (Unit) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[1]
+	return &file_millrace_work_v1_plan_proto_enumTypes[2]
 }
 
 func (x Unit) Number() protoreflect.EnumNumber {
@@ -137,7 +202,7 @@ func (x Unit) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Unit.Descriptor instead.
 func (Unit) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{1}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{2}
 }
 
 // ReadMode decides which records of earlier stages a batch reads.
@@ -188,11 +253,11 @@ func (x ReadMode) String() string {
 }
 
 func (ReadMode) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[2].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[3].Descriptor()
 }
 
 func (ReadMode) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[2]
+	return &file_millrace_work_v1_plan_proto_enumTypes[3]
 }
 
 func (x ReadMode) Number() protoreflect.EnumNumber {
@@ -201,7 +266,7 @@ func (x ReadMode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReadMode.Descriptor instead.
 func (ReadMode) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{2}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{3}
 }
 
 // StageInput is the input of a stage.
@@ -249,11 +314,11 @@ func (x StageInput) String() string {
 }
 
 func (StageInput) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[3].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[4].Descriptor()
 }
 
 func (StageInput) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[3]
+	return &file_millrace_work_v1_plan_proto_enumTypes[4]
 }
 
 func (x StageInput) Number() protoreflect.EnumNumber {
@@ -262,7 +327,7 @@ func (x StageInput) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StageInput.Descriptor instead.
 func (StageInput) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{3}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
 }
 
 // OutputKind is the content type of a stage's outputs.
@@ -315,11 +380,11 @@ func (x OutputKind) String() string {
 }
 
 func (OutputKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[4].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[5].Descriptor()
 }
 
 func (OutputKind) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[4]
+	return &file_millrace_work_v1_plan_proto_enumTypes[5]
 }
 
 func (x OutputKind) Number() protoreflect.EnumNumber {
@@ -328,7 +393,7 @@ func (x OutputKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OutputKind.Descriptor instead.
 func (OutputKind) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
 }
 
 // CutRule decides the size of batches.
@@ -380,11 +445,11 @@ func (x CutRule) String() string {
 }
 
 func (CutRule) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[5].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[6].Descriptor()
 }
 
 func (CutRule) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[5]
+	return &file_millrace_work_v1_plan_proto_enumTypes[6]
 }
 
 func (x CutRule) Number() protoreflect.EnumNumber {
@@ -393,7 +458,7 @@ func (x CutRule) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CutRule.Descriptor instead.
 func (CutRule) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
 }
 
 // WindowKind says how records fall into windows.
@@ -434,11 +499,11 @@ func (x WindowKind) String() string {
 }
 
 func (WindowKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[6].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[7].Descriptor()
 }
 
 func (WindowKind) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[6]
+	return &file_millrace_work_v1_plan_proto_enumTypes[7]
 }
 
 func (x WindowKind) Number() protoreflect.EnumNumber {
@@ -447,7 +512,7 @@ func (x WindowKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WindowKind.Descriptor instead.
 func (WindowKind) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
 }
 
 // CommitPhase is a phase of a commit.
@@ -493,11 +558,11 @@ func (x CommitPhase) String() string {
 }
 
 func (CommitPhase) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[7].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[8].Descriptor()
 }
 
 func (CommitPhase) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[7]
+	return &file_millrace_work_v1_plan_proto_enumTypes[8]
 }
 
 func (x CommitPhase) Number() protoreflect.EnumNumber {
@@ -506,7 +571,7 @@ func (x CommitPhase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CommitPhase.Descriptor instead.
 func (CommitPhase) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
 }
 
 // OutUse says what happens to the file or folder that a program makes at `{out}`.
@@ -558,11 +623,11 @@ func (x OutUse) String() string {
 }
 
 func (OutUse) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[8].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[9].Descriptor()
 }
 
 func (OutUse) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[8]
+	return &file_millrace_work_v1_plan_proto_enumTypes[9]
 }
 
 func (x OutUse) Number() protoreflect.EnumNumber {
@@ -571,7 +636,7 @@ func (x OutUse) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OutUse.Descriptor instead.
 func (OutUse) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
 }
 
 // FunctionPhase is a map-reduce phase of a keyed function.
@@ -623,11 +688,11 @@ func (x FunctionPhase) String() string {
 }
 
 func (FunctionPhase) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[9].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[10].Descriptor()
 }
 
 func (FunctionPhase) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[9]
+	return &file_millrace_work_v1_plan_proto_enumTypes[10]
 }
 
 func (x FunctionPhase) Number() protoreflect.EnumNumber {
@@ -636,7 +701,7 @@ func (x FunctionPhase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FunctionPhase.Descriptor instead.
 func (FunctionPhase) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
 // Plan lists a job's input fragments and the stages that run over them. A worker makes it in the
@@ -1547,6 +1612,9 @@ type Column struct {
 	CenturyGuessed bool `protobuf:"varint,24,opt,name=century_guessed,json=centuryGuessed,proto3" json:"century_guessed,omitempty"`
 	// The column keeps its text because that text has two readings, so a later run must not compute with it.
 	Doubtful bool `protobuf:"varint,25,opt,name=doubtful,proto3" json:"doubtful,omitempty"`
+	// Why the column is doubtful. It is set for the source of a stream or an incremental job, whose later samples may
+	// not show the reason. A stored plan may lack it.
+	Doubt Doubt `protobuf:"varint,26,opt,name=doubt,proto3,enum=millrace.work.v1.Doubt" json:"doubt,omitempty"`
 	// Absent if the type says all about the column's values.
 	Form *Form `protobuf:"bytes,22,opt,name=form,proto3" json:"form,omitempty"`
 	// The type comes from a registry's schemas, so a later schema may widen it.
@@ -1696,6 +1764,13 @@ func (x *Column) GetDoubtful() bool {
 		return x.Doubtful
 	}
 	return false
+}
+
+func (x *Column) GetDoubt() Doubt {
+	if x != nil {
+		return x.Doubt
+	}
+	return Doubt_DOUBT_UNSPECIFIED
 }
 
 func (x *Column) GetForm() *Form {
@@ -6932,7 +7007,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04unit\x18\x05 \x01(\x0e2\x16.millrace.work.v1.UnitR\x04unit\x12\x16\n" +
 	"\x06layout\x18\x06 \x01(\fR\x06layout\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xb0\x05\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xdf\x05\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x1b\n" +
@@ -6951,7 +7026,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessed\x126\n" +
 	"\bnotation\x18\x17 \x01(\x0e2\x1a.millrace.work.v1.NotationR\bnotation\x12'\n" +
 	"\x0fcentury_guessed\x18\x18 \x01(\bR\x0ecenturyGuessed\x12\x1a\n" +
-	"\bdoubtful\x18\x19 \x01(\bR\bdoubtful\x12*\n" +
+	"\bdoubtful\x18\x19 \x01(\bR\bdoubtful\x12-\n" +
+	"\x05doubt\x18\x1a \x01(\x0e2\x17.millrace.work.v1.DoubtR\x05doubt\x12*\n" +
 	"\x04form\x18\x16 \x01(\v2\x16.millrace.work.v1.FormR\x04form\x12\x1c\n" +
 	"\tof_schema\x18\xae\x03 \x01(\bR\bofSchema\x12\x1e\n" +
 	"\n" +
@@ -7413,7 +7489,15 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"headerless\x12\x16\n" +
 	"\x06digest\x18\x05 \x01(\fR\x06digest\x12\x1d\n" +
 	"\n" +
-	"empty_text\x18\x06 \x03(\tR\temptyText*b\n" +
+	"empty_text\x18\x06 \x03(\tR\temptyText*\x84\x01\n" +
+	"\x05Doubt\x12\x15\n" +
+	"\x11DOUBT_UNSPECIFIED\x10\x00\x12\x0e\n" +
+	"\n" +
+	"DOUBT_DATE\x10\x01\x12\x10\n" +
+	"\fDOUBT_NUMBER\x10\x02\x12\x13\n" +
+	"\x0fDOUBT_SEPARATOR\x10\x03\x12\x11\n" +
+	"\rDOUBT_VERSION\x10\x04\x12\x1a\n" +
+	"\x16DOUBT_UNCONVERTED_DATE\x10\x05*b\n" +
 	"\bNotation\x12\x18\n" +
 	"\x14NOTATION_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eNOTATION_POINT\x10\x01\x12\x12\n" +
@@ -7490,236 +7574,238 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 	return file_millrace_work_v1_plan_proto_rawDescData
 }
 
-var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
+var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
 var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
-	(Notation)(0),                     // 0: millrace.work.v1.Notation
-	(Unit)(0),                         // 1: millrace.work.v1.Unit
-	(ReadMode)(0),                     // 2: millrace.work.v1.ReadMode
-	(StageInput)(0),                   // 3: millrace.work.v1.StageInput
-	(OutputKind)(0),                   // 4: millrace.work.v1.OutputKind
-	(CutRule)(0),                      // 5: millrace.work.v1.CutRule
-	(WindowKind)(0),                   // 6: millrace.work.v1.WindowKind
-	(CommitPhase)(0),                  // 7: millrace.work.v1.CommitPhase
-	(OutUse)(0),                       // 8: millrace.work.v1.OutUse
-	(FunctionPhase)(0),                // 9: millrace.work.v1.FunctionPhase
-	(*Plan)(nil),                      // 10: millrace.work.v1.Plan
-	(*DataFolder)(nil),                // 11: millrace.work.v1.DataFolder
-	(*OutputTable)(nil),               // 12: millrace.work.v1.OutputTable
-	(*ComputedPartition)(nil),         // 13: millrace.work.v1.ComputedPartition
-	(*LakeSnapshot)(nil),              // 14: millrace.work.v1.LakeSnapshot
-	(*FileList)(nil),                  // 15: millrace.work.v1.FileList
-	(*Header)(nil),                    // 16: millrace.work.v1.Header
-	(*Column)(nil),                    // 17: millrace.work.v1.Column
-	(*Form)(nil),                      // 18: millrace.work.v1.Form
-	(*Section)(nil),                   // 19: millrace.work.v1.Section
-	(*Fragment)(nil),                  // 20: millrace.work.v1.Fragment
-	(*ComparedCopy)(nil),              // 21: millrace.work.v1.ComparedCopy
-	(*Member)(nil),                    // 22: millrace.work.v1.Member
-	(*PostgresRead)(nil),              // 23: millrace.work.v1.PostgresRead
-	(*Cursor)(nil),                    // 24: millrace.work.v1.Cursor
-	(*LakeSchema)(nil),                // 25: millrace.work.v1.LakeSchema
-	(*LakeField)(nil),                 // 26: millrace.work.v1.LakeField
-	(*LakeFile)(nil),                  // 27: millrace.work.v1.LakeFile
-	(*LakeValue)(nil),                 // 28: millrace.work.v1.LakeValue
-	(*LakeDeletes)(nil),               // 29: millrace.work.v1.LakeDeletes
-	(*Partition)(nil),                 // 30: millrace.work.v1.Partition
-	(*StagePlan)(nil),                 // 31: millrace.work.v1.StagePlan
-	(*ListedTable)(nil),               // 32: millrace.work.v1.ListedTable
-	(*CallTraits)(nil),                // 33: millrace.work.v1.CallTraits
-	(*InvocationTraits)(nil),          // 34: millrace.work.v1.InvocationTraits
-	(*Scan)(nil),                      // 35: millrace.work.v1.Scan
-	(*StageRead)(nil),                 // 36: millrace.work.v1.StageRead
-	(*CutPolicy)(nil),                 // 37: millrace.work.v1.CutPolicy
-	(*Step)(nil),                      // 38: millrace.work.v1.Step
-	(*GroupStep)(nil),                 // 39: millrace.work.v1.GroupStep
-	(*BlankStep)(nil),                 // 40: millrace.work.v1.BlankStep
-	(*SaveStep)(nil),                  // 41: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 42: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 43: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 44: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 45: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 46: millrace.work.v1.StreamStep
-	(*TimeProbe)(nil),                 // 47: millrace.work.v1.TimeProbe
-	(*Distinct)(nil),                  // 48: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 49: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 50: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 51: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 52: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 53: millrace.work.v1.BookmarkDraft
-	(*BookmarkRun)(nil),               // 54: millrace.work.v1.BookmarkRun
-	(*BookmarkMarker)(nil),            // 55: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 56: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 57: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 58: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 59: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 60: millrace.work.v1.Condition
-	(*Table)(nil),                     // 61: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 62: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 63: millrace.work.v1.FunctionStep
-	(*JsonRows)(nil),                  // 64: millrace.work.v1.JsonRows
-	(*PythonStep)(nil),                // 65: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 66: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 67: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 68: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 69: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 70: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 71: millrace.work.v1.ExistingFiles
-	nil,                               // 72: millrace.work.v1.DataFolder.LabelsEntry
-	nil,                               // 73: millrace.work.v1.Form.PartsEntry
-	nil,                               // 74: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 75: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 76: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 77: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 78: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 79: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 80: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 81: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 82: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 83: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 84: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 85: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 86: millrace.v1.ParquetOptions
+	(Doubt)(0),                        // 0: millrace.work.v1.Doubt
+	(Notation)(0),                     // 1: millrace.work.v1.Notation
+	(Unit)(0),                         // 2: millrace.work.v1.Unit
+	(ReadMode)(0),                     // 3: millrace.work.v1.ReadMode
+	(StageInput)(0),                   // 4: millrace.work.v1.StageInput
+	(OutputKind)(0),                   // 5: millrace.work.v1.OutputKind
+	(CutRule)(0),                      // 6: millrace.work.v1.CutRule
+	(WindowKind)(0),                   // 7: millrace.work.v1.WindowKind
+	(CommitPhase)(0),                  // 8: millrace.work.v1.CommitPhase
+	(OutUse)(0),                       // 9: millrace.work.v1.OutUse
+	(FunctionPhase)(0),                // 10: millrace.work.v1.FunctionPhase
+	(*Plan)(nil),                      // 11: millrace.work.v1.Plan
+	(*DataFolder)(nil),                // 12: millrace.work.v1.DataFolder
+	(*OutputTable)(nil),               // 13: millrace.work.v1.OutputTable
+	(*ComputedPartition)(nil),         // 14: millrace.work.v1.ComputedPartition
+	(*LakeSnapshot)(nil),              // 15: millrace.work.v1.LakeSnapshot
+	(*FileList)(nil),                  // 16: millrace.work.v1.FileList
+	(*Header)(nil),                    // 17: millrace.work.v1.Header
+	(*Column)(nil),                    // 18: millrace.work.v1.Column
+	(*Form)(nil),                      // 19: millrace.work.v1.Form
+	(*Section)(nil),                   // 20: millrace.work.v1.Section
+	(*Fragment)(nil),                  // 21: millrace.work.v1.Fragment
+	(*ComparedCopy)(nil),              // 22: millrace.work.v1.ComparedCopy
+	(*Member)(nil),                    // 23: millrace.work.v1.Member
+	(*PostgresRead)(nil),              // 24: millrace.work.v1.PostgresRead
+	(*Cursor)(nil),                    // 25: millrace.work.v1.Cursor
+	(*LakeSchema)(nil),                // 26: millrace.work.v1.LakeSchema
+	(*LakeField)(nil),                 // 27: millrace.work.v1.LakeField
+	(*LakeFile)(nil),                  // 28: millrace.work.v1.LakeFile
+	(*LakeValue)(nil),                 // 29: millrace.work.v1.LakeValue
+	(*LakeDeletes)(nil),               // 30: millrace.work.v1.LakeDeletes
+	(*Partition)(nil),                 // 31: millrace.work.v1.Partition
+	(*StagePlan)(nil),                 // 32: millrace.work.v1.StagePlan
+	(*ListedTable)(nil),               // 33: millrace.work.v1.ListedTable
+	(*CallTraits)(nil),                // 34: millrace.work.v1.CallTraits
+	(*InvocationTraits)(nil),          // 35: millrace.work.v1.InvocationTraits
+	(*Scan)(nil),                      // 36: millrace.work.v1.Scan
+	(*StageRead)(nil),                 // 37: millrace.work.v1.StageRead
+	(*CutPolicy)(nil),                 // 38: millrace.work.v1.CutPolicy
+	(*Step)(nil),                      // 39: millrace.work.v1.Step
+	(*GroupStep)(nil),                 // 40: millrace.work.v1.GroupStep
+	(*BlankStep)(nil),                 // 41: millrace.work.v1.BlankStep
+	(*SaveStep)(nil),                  // 42: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 43: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 44: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 45: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 46: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 47: millrace.work.v1.StreamStep
+	(*TimeProbe)(nil),                 // 48: millrace.work.v1.TimeProbe
+	(*Distinct)(nil),                  // 49: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 50: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 51: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 52: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 53: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 54: millrace.work.v1.BookmarkDraft
+	(*BookmarkRun)(nil),               // 55: millrace.work.v1.BookmarkRun
+	(*BookmarkMarker)(nil),            // 56: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 57: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 58: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 59: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 60: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 61: millrace.work.v1.Condition
+	(*Table)(nil),                     // 62: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 63: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 64: millrace.work.v1.FunctionStep
+	(*JsonRows)(nil),                  // 65: millrace.work.v1.JsonRows
+	(*PythonStep)(nil),                // 66: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 67: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 68: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 69: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 70: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 71: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 72: millrace.work.v1.ExistingFiles
+	nil,                               // 73: millrace.work.v1.DataFolder.LabelsEntry
+	nil,                               // 74: millrace.work.v1.Form.PartsEntry
+	nil,                               // 75: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 76: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 77: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 78: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 79: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 80: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 81: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 82: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 83: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 84: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 85: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 86: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 87: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
-	20,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
-	31,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	78,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	79,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
-	17,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
-	17,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	78,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	80,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	53,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
-	16,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	81,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
-	25,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
-	15,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	61,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	35,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	31,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
-	16,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	30,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
-	14,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	70,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
-	12,  // 20: millrace.work.v1.Plan.output_table:type_name -> millrace.work.v1.OutputTable
-	11,  // 21: millrace.work.v1.Plan.data_folders:type_name -> millrace.work.v1.DataFolder
-	72,  // 22: millrace.work.v1.DataFolder.labels:type_name -> millrace.work.v1.DataFolder.LabelsEntry
-	26,  // 23: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
-	13,  // 24: millrace.work.v1.OutputTable.computed:type_name -> millrace.work.v1.ComputedPartition
-	78,  // 25: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
-	1,   // 26: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
-	0,   // 27: millrace.work.v1.Column.notation:type_name -> millrace.work.v1.Notation
-	18,  // 28: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
-	73,  // 29: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
-	1,   // 30: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	82,  // 31: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	30,  // 32: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
-	19,  // 33: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
-	27,  // 34: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
-	22,  // 35: millrace.work.v1.Fragment.member:type_name -> millrace.work.v1.Member
-	21,  // 36: millrace.work.v1.Fragment.copy:type_name -> millrace.work.v1.ComparedCopy
-	20,  // 37: millrace.work.v1.Member.archive:type_name -> millrace.work.v1.Fragment
-	59,  // 38: millrace.work.v1.PostgresRead.selection:type_name -> millrace.work.v1.Selection
-	24,  // 39: millrace.work.v1.PostgresRead.cursor:type_name -> millrace.work.v1.Cursor
-	26,  // 40: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
-	26,  // 41: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
-	28,  // 42: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
-	29,  // 43: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
-	38,  // 44: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	3,   // 45: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	37,  // 46: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.CutPolicy
-	38,  // 47: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	4,   // 48: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	78,  // 49: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	32,  // 50: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
-	36,  // 51: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.StageRead
-	35,  // 52: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	33,  // 53: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.CallTraits
-	34,  // 54: millrace.work.v1.StagePlan.invocations:type_name -> millrace.work.v1.InvocationTraits
-	61,  // 55: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
-	61,  // 56: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	2,   // 57: millrace.work.v1.StageRead.mode:type_name -> millrace.work.v1.ReadMode
-	5,   // 58: millrace.work.v1.CutPolicy.rule:type_name -> millrace.work.v1.CutRule
-	58,  // 59: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	62,  // 60: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	63,  // 61: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	70,  // 62: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	65,  // 63: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	50,  // 64: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	46,  // 65: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	66,  // 66: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	68,  // 67: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	69,  // 68: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	44,  // 69: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	45,  // 70: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	41,  // 71: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	39,  // 72: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
-	40,  // 73: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
-	42,  // 74: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	61,  // 75: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	43,  // 76: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	57,  // 77: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	74,  // 78: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	38,  // 79: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	38,  // 80: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	38,  // 81: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	38,  // 82: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	17,  // 83: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	49,  // 84: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	75,  // 85: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	48,  // 86: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	17,  // 87: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	47,  // 88: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
-	38,  // 89: millrace.work.v1.StreamStep.source_time:type_name -> millrace.work.v1.Step
-	38,  // 90: millrace.work.v1.StreamStep.stateful:type_name -> millrace.work.v1.Step
-	38,  // 91: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
-	38,  // 92: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	6,   // 93: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	7,   // 94: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	26,  // 95: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
-	51,  // 96: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	56,  // 97: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	55,  // 98: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	55,  // 99: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	76,  // 100: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	56,  // 101: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	77,  // 102: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	54,  // 103: millrace.work.v1.BookmarkDraft.replaced_runs:type_name -> millrace.work.v1.BookmarkRun
-	57,  // 104: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	17,  // 105: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	17,  // 106: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	61,  // 107: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	59,  // 108: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	60,  // 109: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	60,  // 110: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	17,  // 111: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	83,  // 112: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	10,  // 113: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	17,  // 114: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	8,   // 115: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	84,  // 116: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	9,   // 117: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	64,  // 118: millrace.work.v1.FunctionStep.json_rows:type_name -> millrace.work.v1.JsonRows
-	85,  // 119: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	17,  // 120: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	67,  // 121: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	78,  // 122: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	78,  // 123: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	17,  // 124: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	17,  // 125: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	78,  // 126: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	86,  // 127: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	71,  // 128: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	17,  // 129: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	17,  // 130: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	18,  // 131: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
-	57,  // 132: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	133, // [133:133] is the sub-list for method output_type
-	133, // [133:133] is the sub-list for method input_type
-	133, // [133:133] is the sub-list for extension type_name
-	133, // [133:133] is the sub-list for extension extendee
-	0,   // [0:133] is the sub-list for field type_name
+	21,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
+	32,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
+	79,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	80,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	18,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
+	18,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
+	79,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	81,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	54,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	17,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
+	82,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	26,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
+	16,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
+	62,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	36,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	32,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	17,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
+	31,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
+	15,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	71,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	13,  // 20: millrace.work.v1.Plan.output_table:type_name -> millrace.work.v1.OutputTable
+	12,  // 21: millrace.work.v1.Plan.data_folders:type_name -> millrace.work.v1.DataFolder
+	73,  // 22: millrace.work.v1.DataFolder.labels:type_name -> millrace.work.v1.DataFolder.LabelsEntry
+	27,  // 23: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
+	14,  // 24: millrace.work.v1.OutputTable.computed:type_name -> millrace.work.v1.ComputedPartition
+	79,  // 25: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
+	2,   // 26: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
+	1,   // 27: millrace.work.v1.Column.notation:type_name -> millrace.work.v1.Notation
+	0,   // 28: millrace.work.v1.Column.doubt:type_name -> millrace.work.v1.Doubt
+	19,  // 29: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
+	74,  // 30: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
+	2,   // 31: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
+	83,  // 32: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	31,  // 33: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
+	20,  // 34: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
+	28,  // 35: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
+	23,  // 36: millrace.work.v1.Fragment.member:type_name -> millrace.work.v1.Member
+	22,  // 37: millrace.work.v1.Fragment.copy:type_name -> millrace.work.v1.ComparedCopy
+	21,  // 38: millrace.work.v1.Member.archive:type_name -> millrace.work.v1.Fragment
+	60,  // 39: millrace.work.v1.PostgresRead.selection:type_name -> millrace.work.v1.Selection
+	25,  // 40: millrace.work.v1.PostgresRead.cursor:type_name -> millrace.work.v1.Cursor
+	27,  // 41: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
+	27,  // 42: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
+	29,  // 43: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
+	30,  // 44: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
+	39,  // 45: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	4,   // 46: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	38,  // 47: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.CutPolicy
+	39,  // 48: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	5,   // 49: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	79,  // 50: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	33,  // 51: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
+	37,  // 52: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.StageRead
+	36,  // 53: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	34,  // 54: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.CallTraits
+	35,  // 55: millrace.work.v1.StagePlan.invocations:type_name -> millrace.work.v1.InvocationTraits
+	62,  // 56: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	62,  // 57: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	3,   // 58: millrace.work.v1.StageRead.mode:type_name -> millrace.work.v1.ReadMode
+	6,   // 59: millrace.work.v1.CutPolicy.rule:type_name -> millrace.work.v1.CutRule
+	59,  // 60: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	63,  // 61: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	64,  // 62: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	71,  // 63: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	66,  // 64: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	51,  // 65: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	47,  // 66: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	67,  // 67: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	69,  // 68: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	70,  // 69: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	45,  // 70: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	46,  // 71: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	42,  // 72: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	40,  // 73: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
+	41,  // 74: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
+	43,  // 75: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	62,  // 76: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	44,  // 77: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	58,  // 78: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	75,  // 79: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	39,  // 80: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	39,  // 81: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	39,  // 82: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	39,  // 83: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	18,  // 84: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	50,  // 85: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	76,  // 86: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	49,  // 87: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	18,  // 88: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	48,  // 89: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
+	39,  // 90: millrace.work.v1.StreamStep.source_time:type_name -> millrace.work.v1.Step
+	39,  // 91: millrace.work.v1.StreamStep.stateful:type_name -> millrace.work.v1.Step
+	39,  // 92: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
+	39,  // 93: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	7,   // 94: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	8,   // 95: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	27,  // 96: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
+	52,  // 97: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	57,  // 98: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	56,  // 99: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	56,  // 100: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	77,  // 101: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	57,  // 102: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	78,  // 103: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	55,  // 104: millrace.work.v1.BookmarkDraft.replaced_runs:type_name -> millrace.work.v1.BookmarkRun
+	58,  // 105: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	18,  // 106: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	18,  // 107: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	62,  // 108: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	60,  // 109: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	61,  // 110: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	61,  // 111: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	18,  // 112: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	84,  // 113: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	11,  // 114: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	18,  // 115: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	9,   // 116: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	85,  // 117: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	10,  // 118: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	65,  // 119: millrace.work.v1.FunctionStep.json_rows:type_name -> millrace.work.v1.JsonRows
+	86,  // 120: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	18,  // 121: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	68,  // 122: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	79,  // 123: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	79,  // 124: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	18,  // 125: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	18,  // 126: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	79,  // 127: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	87,  // 128: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	72,  // 129: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	18,  // 130: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	18,  // 131: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	19,  // 132: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	58,  // 133: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	134, // [134:134] is the sub-list for method output_type
+	134, // [134:134] is the sub-list for method input_type
+	134, // [134:134] is the sub-list for extension type_name
+	134, // [134:134] is the sub-list for extension extendee
+	0,   // [0:134] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -7756,7 +7842,7 @@ func file_millrace_work_v1_plan_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
-			NumEnums:      10,
+			NumEnums:      11,
 			NumMessages:   68,
 			NumExtensions: 0,
 			NumServices:   0,

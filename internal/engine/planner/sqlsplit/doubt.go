@@ -1,6 +1,7 @@
 package sqlsplit
 
-// Doubt is the reason why the text of a column has two readings.
+// Doubt is the reason why the text of a column has two readings. Its values are those of workpb.Doubt, which plans
+// store.
 type Doubt int
 
 const (

@@ -423,6 +423,7 @@ func (in *Input) setReading(c *workpb.Column, r textreader.Reading) {
 	}
 	c.CenturyGuessed = strings.Contains(r.TimeFormat, "%y") && !in.isSpecifiedFormat(r.TimeFormat)
 	c.Doubtful = false
+	c.Doubt = workpb.Doubt_DOUBT_UNSPECIFIED
 }
 
 // isSpecifiedFormat reports whether a time format comes from the job's options.

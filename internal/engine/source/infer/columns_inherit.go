@@ -111,20 +111,19 @@ func (in *Input) mergeLastRunType(c, earlier *workpb.Column) {
 	}
 }
 
+// inheritedDoubtEvidence completes the sentence "The column has …" for a doubt that only earlier runs have found.
+const inheritedDoubtEvidence = "kept its text in earlier runs"
+
 // keepEarlierType makes a column read its text exactly as an earlier plan has. If that plan kept the text because of a
 // doubt, the column stays doubtful, even if the new values have only one reading.
 func (in *Input) keepEarlierType(c, earlier *workpb.Column) {
 	if detected := in.detectedColumns[c]; detected != nil && earlier.GetDoubtful() && !detected.Doubt.Exists() {
-		detected.Doubt = textreader.Doubt{Kind: textreader.TypeDoubt, Evidence: "kept its text in earlier runs"}
+		detected.Doubt = textreader.Doubt{Kind: textreader.TypeDoubt, Evidence: inheritedDoubtEvidence}
+		// Plain numbers fit a column of versions, which may be summed. See doubtOf for the other columns.
 		isPlain := detected.Notation != textreader.CommaNotation && detected.Notation != textreader.PointNotation
 		if detected.IsEmptyInSample || sqltype.IsNumber(detected.Type) && isPlain {
+			detected.Doubt.Kind = textreader.VersionDoubt
 			detected.Readings = []textreader.Reading{{Type: "DOUBLE"}}
-			// The earlier runs may have summed versions, which needs no more than a cast of plain numbers. A changed
-			// query may be the first to sum the column, so its sample must show that the point is the decimal mark.
-			hasDecimals := !detected.IsEmptyInSample && !sqltype.IsInteger(detected.Type)
-			if hasDecimals || !in.HasQueryChanged {
-				detected.Doubt.Kind = textreader.VersionDoubt
-			}
 		}
 	}
 	c.Type = earlier.GetType()
@@ -134,6 +133,7 @@ func (in *Input) keepEarlierType(c, earlier *workpb.Column) {
 	}
 	c.CenturyGuessed = earlier.GetCenturyGuessed() && !in.isSpecifiedFormat(c.GetTimeFormat())
 	c.Doubtful = earlier.GetDoubtful()
+	c.Doubt = earlier.GetDoubt()
 }
 
 // followEarlierReading reads a column's values as earlier runs have, if they fit that reading. For example, dates that

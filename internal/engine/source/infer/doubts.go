@@ -30,8 +30,15 @@ import (
 // resolveDoubts gives each doubtful column the type that the job needs, or fails if the job's result would depend on a
 // guess.
 func (in *Input) resolveDoubts(ctx context.Context) error {
+	if err := in.checkUnsampledDoubts(); err != nil {
+		return err
+	}
+
 	var computed []*workpb.Column
 	for _, c := range in.doubtfulColumns() {
+		if in.IsStream || in.LastRunSchema != nil {
+			c.Doubt = cmp.Or(c.GetDoubt(), workpb.Doubt(in.doubtOf(c)))
+		}
 		switch in.useOf(c) {
 		case sqlsplit.Computed:
 			computed = append(computed, c)
@@ -46,6 +53,22 @@ func (in *Input) resolveDoubts(ctx context.Context) error {
 
 	if i := slices.IndexFunc(computed, (*workpb.Column).GetDoubtful); i >= 0 {
 		return processor.FatalWithNote(in.explainDoubt(computed[i]))
+	}
+	return nil
+}
+
+// checkUnsampledDoubts fails if an incremental job needs the value of a doubtful column that only earlier runs have
+// sampled.
+func (in *Input) checkUnsampledDoubts() error {
+	if in.LastRunSchema == nil {
+		return nil
+	}
+	for _, c := range in.plan.GetColumns() {
+		isUnsampled := c.GetDoubt() != workpb.Doubt_DOUBT_UNSPECIFIED && in.detectedColumns[c] == nil
+		if isUnsampled && in.useOf(c) != sqlsplit.UsedAsText {
+			return processor.Fatal("the job computes with the column %s, which has %s: cast it in the query",
+				jobspec.QuoteIdentifierIfNeeded(c.GetName()), inheritedDoubtEvidence)
+		}
 	}
 	return nil
 }
@@ -82,7 +105,16 @@ func (in *Input) useOf(c *workpb.Column) sqlsplit.Use {
 	case in.FindDoubtfulUse == nil:
 		return sqlsplit.UsedAsText
 	}
-	return in.FindDoubtfulUse(c.GetName(), ClassifyDoubt(in.detectedColumns[c]))
+	return in.FindDoubtfulUse(c.GetName(), in.doubtOf(c))
+}
+
+// doubtOf returns the kind of value that a doubtful column may have. Possible versions are the only kind that may be
+// summed, so the sample can't make them of a column in which an earlier run has found another kind, such as 1.500.
+func (in *Input) doubtOf(c *workpb.Column) sqlsplit.Doubt {
+	if detected := in.detectedColumns[c]; detected != nil && ClassifyDoubt(detected) != sqlsplit.DoubtfulVersion {
+		return ClassifyDoubt(detected)
+	}
+	return cmp.Or(sqlsplit.Doubt(c.GetDoubt()), sqlsplit.DoubtfulVersion)
 }
 
 // ClassifyDoubt returns the kind of value that a doubtful column may have.

@@ -107,7 +107,7 @@ var (
 	// carryingFunctions are the other functions that return values of their arguments, alone or inside a nested value.
 	// Trimming counts too, because it doesn't change how a text is read.
 	carryingFunctions = strings.Fields(`mode approx_top_k list array_agg list_value list_pack array_value unpivot_list row
-		list_resize array_resize union_value trim ltrim rtrim BOUND_UNNEST`)
+		list_resize array_resize struct_insert struct_update union_value trim ltrim rtrim BOUND_UNNEST`)
 	// listAggregateFunctions apply the aggregate that their second argument names to a list.
 	listAggregateFunctions = strings.Fields(`list_aggr list_aggregate array_aggr array_aggregate aggregate`)
 	// membershipFunctions search their first argument, if it is a list, for the second.
@@ -201,8 +201,6 @@ func (u *ColumnUses) argumentUse(call jsonObject, index int, in []columnID, use 
 		return use.ofField(structFieldNames(call)[index])
 	case (name == "struct_insert" || name == "struct_update") && index > 0:
 		return use.ofField(stringField(objectsField(call, "children")[index], "alias"))
-	case name == "struct_insert", name == "struct_update":
-		return use
 	case name == "struct_extract_at" && index == 0:
 		operands := objectsField(call, "children")
 		names, position := structFieldNames(operands[0]), jsonInt(objectField(operands[1], "value")["value"])

@@ -122,9 +122,12 @@ func TestWatchdog_HungLeaderWithoutStandbyRecovers(t *testing.T) {
 		defer wake()
 		_, err := w.client.Cancel(w.ctx, id, "")
 		w.wantError("a call", err, api.Unavailable)
-		synctest.Wait() // the watchdog ends the calls before it sets IsHung
-		if w.isServing(leaderHealthService) || w.isServing("") || w.c.IsServingAsLeader() || !w.c.IsHung() {
+		if w.isServing(leaderHealthService) || w.isServing("") || w.c.IsServingAsLeader() {
 			t.Error("the hung leader reports that it serves")
+		}
+		synctest.Wait() // the watchdog ends the calls before it sets IsHung
+		if !w.c.IsHung() {
+			t.Error("the leader doesn't count as hung")
 		}
 		wake()
 		synctest.Wait()

@@ -108,6 +108,7 @@ func TestDrainCoordinator_SkipsDeposedLeader(t *testing.T) {
 		second.c.ObserveMember(coordinatorMember(firstAddress, 0, gossip.Alive))
 		synctest.Wait()
 		second.c.enqueueInAnyRole(second.c.loop.claimNextLeaderTerm)
+		synctest.Wait() // until the event loop has begun its campaign, calls are redirected without reaching it
 		second.submitReadOnce("")
 		client, err := api.Dial(firstAddress+","+secondAddress, api.WithGRPC(net.options()...))
 		must.OK(first, err)

@@ -52,6 +52,8 @@ type Doubt struct {
 	// IsDate means that the values are dates or times that the reader doesn't convert. HasOneReading means that any
 	// other parser would agree on them, which is true of 5 Apr 2026 but not of 4/5/2026.
 	IsDate, HasOneReading bool
+	// IsInherited means that only an earlier run has found a doubt, and these values raise none.
+	IsInherited bool
 
 	mergesValues bool // the column has two versions that are the same number, such as 1.1 and 1.10
 }

@@ -112,13 +112,18 @@ func (in *Input) mergeLastRunType(c, earlier *workpb.Column) {
 }
 
 // inheritedDoubtEvidence completes the sentence "The column has …" for a doubt that only earlier runs have found.
-const inheritedDoubtEvidence = "kept its text in earlier runs"
+func inheritedDoubtEvidence(earlier *workpb.Column) string {
+	if earlier.GetDoubt() == workpb.Doubt_DOUBT_SEPARATOR {
+		return "kept its text in earlier runs, where its points or commas could separate decimals or thousands"
+	}
+	return "kept its text in earlier runs"
+}
 
 // keepEarlierType makes a column read its text exactly as an earlier plan has. If that plan kept the text because of a
 // doubt, the column stays doubtful, even if the new values have only one reading.
 func (in *Input) keepEarlierType(c, earlier *workpb.Column) {
 	if detected := in.detectedColumns[c]; detected != nil && earlier.GetDoubtful() && !detected.Doubt.Exists() {
-		detected.Doubt = textreader.Doubt{Kind: textreader.TypeDoubt, Evidence: inheritedDoubtEvidence}
+		detected.Doubt = textreader.Doubt{Kind: textreader.TypeDoubt, Evidence: inheritedDoubtEvidence(earlier), IsInherited: true}
 		// Plain numbers fit a column of versions, which may be summed. See doubtOf for the other columns.
 		isPlain := detected.Notation != textreader.CommaNotation && detected.Notation != textreader.PointNotation
 		if detected.IsEmptyInSample || sqltype.IsNumber(detected.Type) && isPlain {

@@ -36,8 +36,8 @@ func (in *Input) resolveDoubts(ctx context.Context) error {
 
 	var computed []*workpb.Column
 	for _, c := range in.doubtfulColumns() {
-		if in.IsStream || in.LastRunSchema != nil {
-			c.Doubt = cmp.Or(c.GetDoubt(), workpb.Doubt(in.doubtOf(c)))
+		if hasLaterRuns := in.IsStream || in.LastRunSchema != nil; hasLaterRuns && in.hasSampledDoubt(c) {
+			c.Doubt = workpb.Doubt(in.doubtOf(c))
 		}
 		switch in.useOf(c) {
 		case sqlsplit.Computed:
@@ -64,10 +64,12 @@ func (in *Input) checkUnsampledDoubts() error {
 		return nil
 	}
 	for _, c := range in.plan.GetColumns() {
-		isUnsampled := c.GetDoubt() != workpb.Doubt_DOUBT_UNSPECIFIED && in.detectedColumns[c] == nil
-		if isUnsampled && in.useOf(c) != sqlsplit.UsedAsText {
+		isUnsampled := c.GetDoubtful() && in.detectedColumns[c] == nil
+		// If the kind of doubt is unknown, the earlier runs' check of an unchanged query stands.
+		needsCheck := c.GetDoubt() != workpb.Doubt_DOUBT_UNSPECIFIED || in.HasQueryChanged
+		if isUnsampled && needsCheck && in.useOf(c) != sqlsplit.UsedAsText {
 			return processor.Fatal("the job computes with the column %s, which has %s: cast it in the query",
-				jobspec.QuoteIdentifierIfNeeded(c.GetName()), inheritedDoubtEvidence)
+				jobspec.QuoteIdentifierIfNeeded(c.GetName()), inheritedDoubtEvidence(c))
 		}
 	}
 	return nil
@@ -111,10 +113,21 @@ func (in *Input) useOf(c *workpb.Column) sqlsplit.Use {
 // doubtOf returns the kind of value that a doubtful column may have. Possible versions are the only kind that may be
 // summed, so the sample can't make them of a column in which an earlier run has found another kind, such as 1.500.
 func (in *Input) doubtOf(c *workpb.Column) sqlsplit.Doubt {
-	if detected := in.detectedColumns[c]; detected != nil && ClassifyDoubt(detected) != sqlsplit.DoubtfulVersion {
+	switch detected := in.detectedColumns[c]; {
+	case detected != nil && ClassifyDoubt(detected) != sqlsplit.DoubtfulVersion:
 		return ClassifyDoubt(detected)
+	case c.GetDoubt() != workpb.Doubt_DOUBT_UNSPECIFIED:
+		return sqlsplit.Doubt(c.GetDoubt())
+	case in.HasQueryChanged && !in.hasSampledDoubt(c): // the kind is unknown, and no earlier plan has checked this query
+		return sqlsplit.DoubtfulNumber
 	}
-	return cmp.Or(sqlsplit.Doubt(c.GetDoubt()), sqlsplit.DoubtfulVersion)
+	return sqlsplit.DoubtfulVersion
+}
+
+// hasSampledDoubt reports whether this run's sample shows why a doubtful column is doubtful.
+func (in *Input) hasSampledDoubt(c *workpb.Column) bool {
+	detected := in.detectedColumns[c]
+	return detected != nil && !detected.Doubt.IsInherited
 }
 
 // ClassifyDoubt returns the kind of value that a doubtful column may have.

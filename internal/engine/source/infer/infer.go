@@ -65,9 +65,10 @@ type Request struct {
 	// PreviousPlan is an earlier plan of the same job, or of the stream that it continues. Its columns keep their
 	// types. It may be nil.
 	PreviousPlan *workpb.Plan
-	// KeepsPreviousColumns means that a stream gets all columns of PreviousPlan. HasQueryChanged means that its query
-	// has changed since.
-	KeepsPreviousColumns, HasQueryChanged bool
+	// KeepsPreviousColumns means that a stream gets all columns of PreviousPlan.
+	KeepsPreviousColumns bool
+	// HasQueryChanged means that a stream or an incremental job differs from the earlier runs of its bookmark.
+	HasQueryChanged bool
 	// LastRunSchema is nil unless the job is incremental. It is the TableSchema.NextRunSchema of the last run. It is
 	// needed because a few new files often reveal less than all files would. For example, a field may be absent, or all
 	// prices may be whole numbers.

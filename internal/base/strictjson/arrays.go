@@ -72,7 +72,7 @@ func CheckArrayLengths(t reflect.Type, text []byte) error {
 // checkArrayLengthsInFields matches keys as encoding/json does: it prefers the exact key, and otherwise ignores case.
 func checkArrayLengthsInFields(fields []Field, object []byte) error {
 	for quotedKey, value := range Items(object) {
-		key := UnquoteKey(quotedKey)
+		key := Unquote(quotedKey)
 		at := slices.IndexFunc(fields, func(f Field) bool { return f.Key == string(key) })
 		if at < 0 {
 			at = slices.IndexFunc(fields, func(f Field) bool { return bytes.EqualFold([]byte(f.Key), key) })

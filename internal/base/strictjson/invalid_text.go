@@ -1,6 +1,9 @@
 // Package strictjson finds the cases in which encoding/json would silently change a value: a string that is not valid
 // UTF-8, and a null that would become zero. Go functions and the Go client share these checks, and decide what a failed
 // check means.
+//
+// The module go-json-experiment/json can refuse invalid UTF-8 and wrong array lengths by itself. However, it takes the
+// standard library's json.Number for a string, and its API is unstable, which would break the programs that link us.
 package strictjson
 
 import (

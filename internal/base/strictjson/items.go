@@ -47,12 +47,15 @@ func Items(text []byte) iter.Seq2[[]byte, []byte] {
 	}
 }
 
-// UnquoteKey returns the text of a key that Items has yielded.
-func UnquoteKey(quoted []byte) []byte {
-	if bytes.IndexByte(quoted, '\\') < 0 {
-		return quoted[1 : len(quoted)-1]
+// Unquote returns the text of a key or a string that Items has yielded. It returns other values unchanged.
+func Unquote(value []byte) []byte {
+	if value[0] != '"' {
+		return value
 	}
-	var key string
-	_ = json.Unmarshal(quoted, &key) // can't fail: the JSON is valid
-	return []byte(key)
+	if bytes.IndexByte(value, '\\') < 0 {
+		return value[1 : len(value)-1]
+	}
+	var text string
+	_ = json.Unmarshal(value, &text) // can't fail: the JSON is valid
+	return []byte(text)
 }

@@ -101,7 +101,7 @@ func (r *NullRule) findNull(text []byte) (path string, isFound bool) {
 			}
 			continue
 		}
-		key := UnquoteKey(quotedKey)
+		key := Unquote(quotedKey)
 		if path, isFound := r.findNullInMember(key, value); isFound {
 			return "." + string(key) + path, true
 		}

@@ -209,7 +209,7 @@ func unsharedField(v reflect.Value, index []int) reflect.Value {
 func (e *jsonRowEncoder) editMembers(object []byte, nullKeys []string) []byte {
 	b := append(e.edited[:0], '{')
 	for quotedKey, value := range strictjson.Items(object) {
-		key := strictjson.UnquoteKey(quotedKey)
+		key := strictjson.Unquote(quotedKey)
 		newKey, isReplaced := e.newKeys[string(key)]
 		if isReplaced && newKey == "" {
 			continue

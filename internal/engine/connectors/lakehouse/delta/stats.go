@@ -1,15 +1,16 @@
 package delta
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/json"
-	"iter"
 	"math"
 	"strconv"
 	"strings"
 	"time"
 	"unicode/utf8"
 
+	"github.com/millrace/millrace/internal/base/strictjson"
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 )
 
@@ -37,20 +38,20 @@ const (
 // parseStats returns a file's row count (-1 if unknown) and the bounds of its columns. It ignores unreadable
 // statistics, because statistics are optional.
 func (s *schema) parseStats(a *addAction) (rows int64, bounds map[string]lake.ColumnBounds) {
-	text := cmp.Or(a.StatsJSON, string(a.ParsedStats))
-	if !json.Valid([]byte(text)) {
+	text := bytes.TrimSpace([]byte(cmp.Or(a.StatsJSON, string(a.ParsedStats))))
+	if !json.Valid(text) || text[0] != '{' {
 		return -1, nil
 	}
 
 	rows = -1
 	bounds = make(map[string]lake.ColumnBounds, min(len(s.columnsByPhysicalName), len(text)/32))
 	isTight := a.DeletionVector == nil
-	for statistic, values := range iterateJSONMembers(text) {
-		switch statistic {
+	for key, values := range strictjson.Items(text) {
+		switch statistic := string(strictjson.Unquote(key)); statistic {
 		case "numRecords":
 			rows = parseCountOrUnknown(values)
 		case "tightBounds":
-			isTight = isTight && values != "false"
+			isTight = isTight && string(values) != "false"
 		case "minValues", "maxValues", "nullCount":
 			s.addBoundsFromStats(statistic, values, bounds)
 		}
@@ -69,10 +70,13 @@ func (s *schema) parseStats(a *addAction) (rows int64, bounds map[string]lake.Co
 }
 
 // addBoundsFromStats adds one part of a file's statistics (minValues, maxValues or nullCount) to bounds.
-func (s *schema) addBoundsFromStats(statistic, values string, bounds map[string]lake.ColumnBounds) {
-	for name, value := range iterateJSONMembers(values) {
-		c := s.columnsByPhysicalName[name]
-		if c == nil || value == "null" {
+func (s *schema) addBoundsFromStats(statistic string, values []byte, bounds map[string]lake.ColumnBounds) {
+	if values[0] != '{' {
+		return
+	}
+	for key, value := range strictjson.Items(values) {
+		c := s.columnsByPhysicalName[string(strictjson.Unquote(key))]
+		if c == nil || string(value) == "null" {
 			continue
 		}
 		b, ok := bounds[c.name]
@@ -91,8 +95,8 @@ func (s *schema) addBoundsFromStats(statistic, values string, bounds map[string]
 	}
 }
 
-func parseCountOrUnknown(text string) int64 {
-	if n, err := strconv.ParseInt(text, 10, 64); err == nil && n >= 0 {
+func parseCountOrUnknown(text []byte) int64 {
+	if n, err := strconv.ParseInt(string(text), 10, 64); err == nil && n >= 0 {
 		return n
 	}
 	return -1
@@ -100,11 +104,11 @@ func parseCountOrUnknown(text string) int64 {
 
 // parseSafeBound converts a minimum or a maximum from JSON to a bound that is safe to use, whichever program wrote it.
 // It returns nil if there is no safe bound.
-func (s *schema) parseSafeBound(c *primitiveColumn, value string, isUpper bool) *string {
+func (s *schema) parseSafeBound(c *primitiveColumn, value []byte, isUpper bool) *string {
 	if c.deltaType == "timestamp" || c.deltaType == "timestamp_ntz" {
-		return c.parseTimestampBound(unquoteJSON(value), isUpper)
+		return c.parseTimestampBound(string(strictjson.Unquote(value)), isUpper)
 	}
-	text, ok := c.canonicalValue(unquoteJSON(value))
+	text, ok := c.canonicalValue(string(strictjson.Unquote(value)))
 	if !ok {
 		return nil
 	}
@@ -163,55 +167,6 @@ func upperBoundForPrefix(prefix string) (string, bool) {
 		}
 	}
 	return "", false
-}
-
-// iterateJSONMembers yields the names and the JSON values of an object, which must be valid JSON. It is several times
-// faster than decoding into maps, which would dominate the time to list a table.
-func iterateJSONMembers(object string) iter.Seq2[string, string] {
-	return func(yield func(name, value string) bool) {
-		depth := 0
-		start := 0 // where the current name or value begins
-		name := ""
-		for i := 0; i < len(object); i++ {
-			switch b := object[i]; {
-			case b == '"': // skip a string, which may contain brackets
-				for i++; object[i] != '"'; i++ {
-					if object[i] == '\\' {
-						i++
-					}
-				}
-			case b == '[' && depth == 0: // an array has no members
-				return
-			case b == '{' && depth == 0:
-				depth = 1
-				start = i + 1
-			case b == '{' || b == '[':
-				depth++
-			case depth > 1 && (b == '}' || b == ']'):
-				depth--
-			case depth == 1 && b == ':':
-				name = unquoteJSON(strings.TrimSpace(object[start:i]))
-				start = i + 1
-			case depth == 1 && (b == ',' || b == '}'):
-				if value := strings.TrimSpace(object[start:i]); value != "" && !yield(name, value) {
-					return
-				}
-				start = i + 1
-			}
-		}
-	}
-}
-
-// unquoteJSON returns the text of a JSON string. It returns other values unchanged.
-func unquoteJSON(value string) string {
-	if value[0] != '"' {
-		return value
-	} else if !strings.Contains(value, `\`) {
-		return value[1 : len(value)-1]
-	}
-	var text string
-	_ = json.Unmarshal([]byte(value), &text) // can't fail: the JSON is valid
-	return text
 }
 
 // formatStats returns the statistics of a new file. It leaves out bounds that other readers could misread.

@@ -262,10 +262,10 @@ func TestCall_ExplainsWhyNoWorkerServesIt(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		w.startCall(newCallRequest("f", "x")).wantRefusal(api.NotFound, "there is no function that you can call")
 
-		worker := w.attachWithFunctions("w1", "f", "g", "private", "old").sendHeartbeats()
+		worker := w.attachWithFunctions("w1", "f", "g", "private", "silent").sendHeartbeats()
 		early := w.startCall(newCallRequest("f", "x"))
 		excluded := w.startCall(newCallRequest("private", "x"))
-		unserved := w.startCall(newCallRequest("old", "x"))
+		unserved := w.startCall(newCallRequest("silent", "x"))
 		excluded.wantWaiting()
 		f := worker.serve("f", 1)
 		f.echo(f.nextBundle())
@@ -277,7 +277,7 @@ func TestCall_ExplainsWhyNoWorkerServesIt(t *testing.T) {
 		time.Sleep(59 * time.Second)
 		unserved.wantWaiting()
 		time.Sleep(2 * time.Second)
-		unserved.wantRefusal(api.NotFound, "don't serve calls: upgrade them")
+		unserved.wantRefusal(api.NotFound, "don't serve calls: see their logs")
 
 		err := w.startCall(newCallRequest("typo", "x")).wantRefusal(api.NotFound, `no worker offers the function "typo"`)
 		if !strings.HasSuffix(err.Message, "can call are: f, g") {

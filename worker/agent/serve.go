@@ -7,8 +7,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/base/doubling"
@@ -158,8 +156,6 @@ func (s *functionServer) serveSession(ctx context.Context, conn *remote.LeaderCo
 		openedAt := time.Now()
 		err := conn.CallOnce(func(conn grpc.ClientConnInterface) error { return s.serveStream(ctx, conn) })
 		switch {
-		case status.Code(err) == codes.Unimplemented: // an older coordinator, which can't change within a session
-			return
 		case time.Since(openedAt) > maxReopenDelay:
 			failures = 0
 		case failures == failuresBeforeWarning:

@@ -9,8 +9,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/internal/contract/callspec"
@@ -194,17 +192,4 @@ func TestServe_DrainFinishesRunningItemAndHandsBackOthers(t *testing.T) {
 	}
 	stream.end <- nil
 	must.OK(t, <-w.runResult)
-}
-
-func TestServe_OlderCoordinatorDoesNotDelayDrain(t *testing.T) {
-	w, stream := startServingWorker(t)
-	stream.end <- status.Error(codes.Unimplemented, "unknown service")
-	<-stream.Context().Done()
-	w.Drain(time.Hour)
-	select {
-	case err := <-w.runResult:
-		must.OK(t, err)
-	case <-w.coordinator.functions.streams:
-		t.Error("the worker has tried again in the same session")
-	}
 }

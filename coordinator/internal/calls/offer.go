@@ -119,7 +119,7 @@ func explainObstacle(found obstacle, key queueKey, labels map[string]string) str
 	case excludesUser:
 		return fmt.Sprintf("the workers that offer the function %q don't accept calls from the user %q (see their --only-for)", key.function, key.user)
 	case hasNoStream:
-		return fmt.Sprintf("the workers that have the function %q don't serve calls: upgrade them if they are older than the coordinator, or else see their logs", key.function)
+		return fmt.Sprintf("the workers that have the function %q don't serve calls: see their logs", key.function)
 	case isNotReady:
 		return fmt.Sprintf("the workers that offer the function %q are cordoned, draining or suspected (see millrace workers)", key.function)
 	}

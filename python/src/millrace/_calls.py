@@ -240,8 +240,6 @@ class Caller:
             code = "UNAVAILABLE"
         if code == "TIMEOUT" and attempts.deadline is not None:
             raise attempts.timeout_error() from None
-        if not reason and error.code() == grpc.StatusCode.UNIMPLEMENTED:
-            message = f"the coordinator at {route.address} doesn't serve calls ({message}): upgrade it"
 
         if retry_delay is not None:
             pause = attempts.next_pause(message, retry_delay)

@@ -14,7 +14,7 @@ import (
 
 // Version is Millrace's version number. Between releases, it is the number of the next release.
 // scripts/release reads this constant.
-const Version = "0.1.0"
+const Version = "0.3.0"
 
 // releaseCommit is the Git commit of a release build. scripts/release sets it with a linker flag. In
 // other builds it is empty, and `millrace version` takes the commit from Go's build information.

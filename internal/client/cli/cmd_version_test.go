@@ -3,12 +3,16 @@ package cli
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"os"
+	"regexp"
 	"runtime/debug"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/drivers"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestVersion_PrintsCommitAndSQLSupport(t *testing.T) {
@@ -22,6 +26,45 @@ func TestVersion_PrintsCommitAndSQLSupport(t *testing.T) {
 		t.Errorf("got %s", got)
 	}
 	w.want(w.run("", "--version"), 0, got)
+}
+
+// Operators tell builds apart by their versions, so a commit after a release must not print that release's number. The
+// changelog marks a version as released by naming its commit, which only a later commit can do.
+func TestVersion_IsHigherThanEveryRelease(t *testing.T) {
+	changelog := must.Get(os.ReadFile("../../../CHANGELOG.md"))
+	releases := regexp.MustCompile(`(?m)^## (\S+)\n.*\bcommit ([0-9a-f]{9})\b`).FindAllStringSubmatch(string(changelog), -1)
+	if len(releases) == 0 {
+		t.Fatal("the changelog names the commit of no release")
+	}
+	parse := func(version string) []int {
+		numbers := make([]int, 3)
+		must.Get(fmt.Sscanf(version, "%d.%d.%d", &numbers[0], &numbers[1], &numbers[2]))
+		return numbers
+	}
+	for _, release := range releases {
+		if slices.Compare(parse(Version), parse(release[1])) <= 0 {
+			t.Errorf("Version is %s, which must be higher than the release %s", Version, release[1])
+		}
+	}
+
+	latest := releases[0][2]
+	if !bytes.Contains(must.Get(os.ReadFile("../../../Makefile")), []byte("\nFROM = "+latest+"\n")) {
+		t.Errorf("FROM in the Makefile must be %s, which is the latest release in the changelog", latest)
+	}
+}
+
+func TestVersion_CopiesAreCurrent(t *testing.T) {
+	for file, prefix := range map[string]string{
+		"internal/engine/format/parquet.go": `"millrace version `,
+		"deploy/helm/millrace/Chart.yaml":   "\nversion: ",
+		"docs/guides/api.md":                "  ",
+		"docs/guides/cluster.md":            "  ",
+		"docs/guides/operations.md":         "  ",
+	} {
+		if !bytes.Contains(must.Get(os.ReadFile("../../../"+file)), []byte(prefix+Version)) {
+			t.Errorf("%s must have the version %s", file, Version)
+		}
+	}
 }
 
 func TestVersion_NamesCommitOrModule(t *testing.T) {

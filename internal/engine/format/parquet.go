@@ -47,7 +47,7 @@ func (s RowGroupSize) Reaches(limit RowGroupSize) bool {
 
 // parquetCreatedBy names the writer in a file's footer. It must have this form, or else Spark logs a stack trace and
 // ignores the statistics of text columns. A test keeps the number equal to Millrace's version.
-const parquetCreatedBy = "millrace version 0.1.0"
+const parquetCreatedBy = "millrace version 0.3.0"
 
 // maxRowGroupBytes is the maximum size of a row group in memory, in bytes. It applies even if the job asks for more
 // rows per group.

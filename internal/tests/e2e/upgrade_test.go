@@ -5,6 +5,7 @@ package e2e
 import (
 	"cmp"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -75,6 +76,15 @@ func TestUpgrade_RollingRestartKeepsJobsAndStreams(t *testing.T) {
 
 	standby := c.startCoordinator("127.0.0.1:0", "127.0.0.1:0", "--join", c.gossipAddress())
 	c.waitForLog(standby, "another coordinator leads")
+	// Before the handover, an operator checks that the standby runs the new version.
+	rows := c.run("admin", "coordinators", "--server", c.serverAddress()+","+standby.startupFields["listen"]).stdout
+	for role, version := range map[string]runResult{"leader": c.runOld("version"), "standby": c.run("version")} {
+		number := strings.TrimPrefix(firstLine(version.stdout), "millrace ")
+		if !regexp.MustCompile(role + ` +\d+ +` + regexp.QuoteMeta(number) + `\s`).MatchString(rows) {
+			t.Errorf("the %s should have the version %s:\n%s", role, number, rows)
+		}
+	}
+	t.Log("\n" + rows)
 	c.coordinator.Signal(syscall.SIGTERM)
 	c.waitForLog(standby, "this coordinator leads")
 	useCoordinator(standby)

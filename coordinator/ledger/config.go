@@ -27,6 +27,8 @@ type Config struct {
 	// RecallQueuedLeaseAfter is how long a lease may be queued at a busy worker before it is taken back and given to a
 	// worker with a free slot.
 	RecallQueuedLeaseAfter time.Duration
+	// RepeatedOfferInterval is how soon all workers are offered leases again after a batch has avoided one of them.
+	RepeatedOfferInterval time.Duration
 	// MinMultiSlotStageBytes is a size threshold. If a stage has only one batch, and its input is at least this large,
 	// the batch takes all free slots of its worker. An exchange smaller than MinMultiSlotStageBytes is read in one
 	// batch, which also takes all free slots.
@@ -131,7 +133,7 @@ func DefaultConfig() Config {
 		BackoffMin: 100 * time.Millisecond, BackoffMax: 30 * time.Second, RecallQueuedLeaseAfter: 20 * time.Millisecond,
 		MaxConsecutiveLosses: 10, NoProgressTimeout: time.Minute, SpeculationFactor: 1.5,
 		BreakerFailureThreshold: 4, MaxBreakerCooldown: time.Minute,
-		PreemptAfter: 30 * time.Second, PlanTimeout: 10 * time.Minute,
+		PreemptAfter: 30 * time.Second, PlanTimeout: 10 * time.Minute, RepeatedOfferInterval: time.Second,
 
 		MinMultiSlotStageBytes: 4 << 20, MergeFanIn: 64, MinMergeBytes: 8 << 20,
 		MaxInlineResultBytes: 16 << 10, MaxInlineLeaseBytes: 8 << 20, MaxOutputsReadPerStage: 500_000,

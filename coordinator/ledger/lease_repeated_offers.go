@@ -1,15 +1,10 @@
 package ledger
 
-import "time"
-
 // A batch that avoids a worker because of earlier failures (fail_blame.go) waits for a better one, but only for a limited
 // time, and no event marks the end of that time. Heartbeats are not enough to notice it, because a heartbeat offers work
 // only to its sender. If the best worker has hung while it was idle, the others would keep leaving the batch to it, and it
 // would never get the lease whose expiry reveals the hang. So for as long as batches avoid a worker that could take them,
 // a timer repeats the offer to all workers.
-
-// repeatedOfferInterval is how soon all workers are offered leases again after a batch has avoided one of them.
-const repeatedOfferInterval = time.Second
 
 // hostSkipWindow limits how many ready batches an offer skips because they are waiting for a different host. Without a
 // limit, every step would check every such batch against every idle worker.
@@ -24,13 +19,13 @@ type repeatedOffers struct {
 	count       int // how often the timer has fired
 }
 
-// scheduleRepeatedOffer offers leases to all workers again within repeatedOfferInterval.
+// scheduleRepeatedOffer offers leases to all workers again within Config.RepeatedOfferInterval.
 func (l *Ledger) scheduleRepeatedOffer() {
 	if l.repeatedOffers.isScheduled {
 		return
 	}
 	l.repeatedOffers.isScheduled = true
-	l.setTimer(l.now.Add(repeatedOfferInterval), func() {
+	l.setTimer(l.now.Add(l.cfg.RepeatedOfferInterval), func() {
 		l.repeatedOffers.isScheduled = false
 		l.repeatedOffers.count++
 		l.needsOfferToAllWorkers = true

@@ -82,6 +82,7 @@ func TestRetryPolicy_BrokenHostsFailFewItems(t *testing.T) {
 				forEachRetryCase(t, 3, func(t *testing.T, s retryCase) {
 					if each == time.Hour { // save most of the heartbeats and timers
 						s.params.ledger.SpeculationFactor = 0
+						s.params.ledger.RepeatedOfferInterval = 2 * time.Minute
 						s.params.ledger.Fleet.HeartbeatInterval = 2 * time.Minute
 						s.params.ledger.Fleet.LeaseDuration = 10 * time.Minute
 					}

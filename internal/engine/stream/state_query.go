@@ -38,7 +38,14 @@ type queryState struct {
 	largeEpochRows       int64                    // the rows added by a series of large epochs; see moveToCheaperStorage
 	distinctKeys         *groupstate.DistinctKeys // the keys that a DISTINCT has seen; nil if the query has no DISTINCT
 	memoryBudget         memoryBudget             // the memory budget for groupIndex and distinctKeys
+
+	// lastWindow is the last answer of windowStartFor. The driver asks about the watermark whenever it wakes up, which
+	// is much more often than the watermark moves.
+	lastWindow *timeInWindow
 }
+
+// timeInWindow is a time, and the start of the window that contains it. Both are in microseconds.
+type timeInWindow struct{ at, start int64 }
 
 // newQueryState creates an empty state, in a new DuckDB instance.
 func newQueryState(ctx context.Context, plan *workpb.StreamStep, o duckdb.Options) (*queryState, error) {
@@ -247,6 +254,10 @@ func (s *queryState) streamQuery(ctx context.Context, query string) processor.Re
 
 // windowStartFor returns the start of the window that contains the given time. Both times are in microseconds.
 func (s *queryState) windowStartFor(ctx context.Context, at int64) (int64, error) {
+	if s.lastWindow != nil && s.lastWindow.at == at {
+		return s.lastWindow.start, nil
+	}
+
 	start, found, err := s.queryInt64(ctx, s.plan.GetWindow().GetOf(), fmt.Sprint(at))
 	if err != nil {
 		return 0, err
@@ -254,5 +265,6 @@ func (s *queryState) windowStartFor(ctx context.Context, at int64) (int64, error
 	if !found {
 		return 0, fmt.Errorf("cannot compute the window that contains the timestamp %d (in microseconds)", at)
 	}
+	s.lastWindow = &timeInWindow{at, start}
 	return start, nil
 }

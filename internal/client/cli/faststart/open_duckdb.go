@@ -16,7 +16,7 @@ func init() {
 	if mayRunQuery(os.Args[1:]) {
 		startup.OpenInBackground()
 		DelayFirstGC() // a collection would take CPU time from the goroutine that opens DuckDB
-	} else if len(os.Args) > 1 && os.Args[1] == "submit" {
+	} else if len(os.Args) > 1 && (os.Args[1] == "run" || os.Args[1] == "submit") {
 		DelayFirstGC()
 	}
 }

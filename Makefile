@@ -5,7 +5,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 
 # These targets and the demo use the same Go flags, so that they share compiled packages.
 TEST_TARGETS = test skipped long long-cli smoke race race-quick sim sim-rules sim-compare combos sequences routines attacks tpc rounds buckets tables \
-	inputs pools vm fleet chaos streams alerts large upgrade fuzz lint proto clients nocgo macos python pythons notebook pictures test-env
+	inputs pools vm fleet chaos streams alerts large upgrade fuzz lint proto clients nocgo macos python python-short pythons notebook pictures test-env
 
 # Compile without debug information, and libraries without inlining, which halves the time. The binaries are
 # slower as a result, so builds, releases and benchmarks must not use these flags.
@@ -57,12 +57,19 @@ release: ## Build archives, wheels and Debian packages for Linux into dist/ (ARC
 image: ## Build a container image without a daemon (IMAGE=name to push, BASE=image, PROGRAM=file).
 	scripts/image
 
-# go test prints results in the order of its arguments, and tests a package only once.
+# These packages have only long tests, so `make test` doesn't spend seconds on linking each of them.
+LONG_PACKAGES = %/tests/tables %/tests/modeltest %/tests/loadtest %/tests/differential/tpc
 # examples/service is a module of its own, which ./... doesn't reach. Naming its files builds them in this module,
 # so that the packages they import are not compiled a second time. `make lint` checks the example's own go.mod.
+TEST_SERVICE = go test examples/service/*.go
+# Many tests wait for other processes, so two packages at a time would leave a machine with two cores partly idle.
+MORE_PACKAGES = $(if $(filter 2,$(shell nproc 2>/dev/null)),-p=4)
+
+# go test prints results in the order of its arguments, and tests a package only once.
 test: check-compilers ## Run the quick tests, beginning with the coordinator, the worker and real clusters.
-	go test ./coordinator/... ./worker/... ./internal/tests/e2e ./internal/cluster/... ./...
-	go test examples/service/*.go
+	@go test $(MORE_PACKAGES) ./coordinator/... ./worker/... ./internal/tests/e2e ./internal/cluster/... \
+		$(filter-out $(LONG_PACKAGES),$(shell go list -e ./...))
+	$(TEST_SERVICE)
 
 test-env: ## Print the variables of the test targets for eval, so that a plain go test shares their compiled packages.
 	@bash -c 'declare -p GOFLAGS PATH TZ TEST_CORPUS'
@@ -74,9 +81,11 @@ PKG = ./...
 RUN =
 long: ## Run the quick and long tests at their large sizes (PKG=packages and RUN=pattern select some).
 	LONG_TESTS=1 go test $(PKG) -run '$(value RUN)'
+	$(if $(filter ./...,$(PKG)),$(TEST_SERVICE) -run '$(value RUN)')
 
-long-cli: ## Run the long tests of the command line with -short.
-	LONG_TESTS=1 go test -short ./internal/client/cli
+# The skipped subjects are the quick tests that take any time. `make test` runs them.
+long-cli: ## Run the long tests of the command line, except the costly ones.
+	LONG_TESTS=1 go test -short -skip '^Test(Docs|EndToEnd)_' ./internal/client/cli
 
 SMOKE_TESTS = TestLauncher_LocalReplacesKilledWorkers TestFailover_RerunsOnlyUnacknowledgedBatches TestShuffle_RepairStoresOnlyLostOutputs \
 	TestStream_ResumesOnCluster TestSandbox_OutSymlinkLeaksNoWorkerFile TestGuide_ReadmeRunsAsWritten TestExample_DemoCleansUpAfterCtrlC \
@@ -87,8 +96,10 @@ smoke: ## Run a few long tests with real clusters: up local, a failover, a lost 
 race: ## Run the quick and long tests with the race detector and -short (PKG=packages selects some).
 	LONG_TESTS=1 scripts/race '$(PKG)' -short
 
+# The two skipped tests take minutes with the race detector, so they are left to `make race`.
 race-quick: ## Run the quick tests of the coordinator, the worker and internal/cluster with the race detector.
-	scripts/race './coordinator/... ./worker/... ./internal/cluster/...'
+	scripts/race './coordinator/... ./worker/... ./internal/cluster/...' \
+		-skip 'TestReadResult_SlowReaderGetsDataOrClearError|TestStoreOutage_SubmitFailsIfOnlyJobObjectsAreUnavailable'
 
 sim: ## Run the simulation over SEEDS seeds, and with 1,000 workers that keep being lost.
 	go test ./internal/tests/sim -run TestSeeds -seeds=$(SEEDS) -timeout 0
@@ -192,7 +203,7 @@ lint: ## Check the format and one action per line; run vet with and without cgo,
 	@go -C scripts/bench/peers mod tidy -diff || { echo "run: go -C scripts/bench/peers mod tidy" >&2; exit 1; }
 	@if command -v actionlint >/dev/null; then actionlint; else echo "actionlint is not installed, so the workflows were not checked"; fi
 
-FROM = dba36ea76
+FROM = fe9d0e2ef
 upgrade: ## Upgrade a running cluster from the last release (FROM=revision for another), also to a simulated next version.
 	scripts/upgrade $(FROM)
 
@@ -222,6 +233,9 @@ macos-sql: ## Compile and link for macOS with SQL, with Zig's compiler, into bin
 python: ## Check Python code with ruff and mypy, and run the package's tests and the examples in its docs.
 	scripts/python check
 
+python-short: ## Do the same as make python, but skip the costly tests.
+	scripts/python check -m 'not costly'
+
 pythons: ## Test the Python package with the oldest and the newest Python (VERSIONS=3.12 for others).
 	scripts/python versions $(VERSIONS)
 
@@ -239,9 +253,9 @@ pictures: ## Take the docs' pictures of the web page; those of all views go into
 bench: ## Measure: ratios against other programs, side by side.
 	go run ./scripts/bench
 
-# CI=true makes some tests fail, instead of being skipped, when a tool is missing.
+# `long` includes the quick tests. CI=true makes some tests fail, instead of being skipped, when a tool is missing.
 # Python's own folder comes first on the PATH, because a version manager's wrapper for uv cannot run in the sandbox.
-check: ## Install the servers, and run everything in .ci/run plus all long tests and other builds. It needs root.
+check: ## Install the servers, and run the linters, all quick and long tests, and the other builds. It needs root.
 	.ci/install all
 	CI=true PATH="$$(python3 -c 'import os, sys; print(os.path.dirname(sys.executable))'):$$PATH" \
-		$(MAKE) --keep-going lint proto test python long clients race nocgo macos large upgrade vm
+		$(MAKE) --keep-going lint proto python long clients race nocgo macos large upgrade vm

@@ -640,13 +640,19 @@ func isPackageIdent(e ast.Expr, name string) bool {
 	return ok && id.Name == name
 }
 
+// parsedFiles lets the tests share the syntax trees, by path. None of these tests is parallel.
+var parsedFiles = map[string]*ast.File{}
+
 func visitASTNodes(t *testing.T, path string, visit func(ast.Node)) {
 	t.Helper()
-	file, err := parser.ParseFile(token.NewFileSet(), path, nil, 0)
-	if err != nil {
-		t.Fatal(err)
+	if parsedFiles[path] == nil {
+		file, err := parser.ParseFile(token.NewFileSet(), path, nil, parser.SkipObjectResolution)
+		if err != nil {
+			t.Fatal(err)
+		}
+		parsedFiles[path] = file
 	}
-	ast.Inspect(file, func(n ast.Node) bool {
+	ast.Inspect(parsedFiles[path], func(n ast.Node) bool {
 		visit(n)
 		return true
 	})

@@ -11,8 +11,7 @@ permissions:
   contents: read
 
 jobs:
-  # These are the targets of `make check`, except lint, proto and test, which .ci/run covers. Python is repeated
-  # because one of its tests needs sshd.
+  # These are the targets of `make check`, except lint and proto, which .ci/run covers.
   check:
     runs-on: ubuntu-24.04
     timeout-minutes: 120

@@ -274,6 +274,7 @@ def test_other_errors_are_final(call, client, mock, status, reason):
     assert raised.value.code == reason
 
 
+@pytest.mark.costly
 def test_timeout_ends_the_retries_and_names_their_cause(call, client, mock):
     assert call(client, "f", [1], timeout=float("inf")) == [1]
     mock.handler = refuse(grpc.StatusCode.RESOURCE_EXHAUSTED, "FULL", retry=True)
@@ -447,6 +448,7 @@ def pki(tmp_path):
     return make_certs(tmp_path / "pki")
 
 
+@pytest.mark.costly
 def test_rotated_certificate_files_are_picked_up(call, pki, start_mock):
     mock = start_mock(server_credentials(pki))
     client = mill.connect(mock.address, pki=pki)

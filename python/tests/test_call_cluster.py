@@ -143,6 +143,7 @@ def test_values_and_failures(processes):
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.costly
 def test_calls_survive_a_failover(processes, fault):
     processes.start_coordinator()
     processes.start_coordinator()
@@ -153,6 +154,7 @@ def test_calls_survive_a_failover(processes, fault):
         await_answers("v1")
 
 
+@pytest.mark.costly
 def test_calls_survive_a_rolling_deploy(processes):
     processes.start_coordinator()
     processes.start_coordinator()
@@ -182,6 +184,7 @@ def login(processes, tmp_path):
 
 
 @pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "idle"])
+@pytest.mark.costly
 def test_login_is_renewed(login, tmp_path, is_busy):
     # A coordinator issues certificates for at least an hour, so replace the login's with a shorter one.
     pki, seconds = tmp_path / "pki", 18
@@ -198,6 +201,7 @@ def test_login_is_renewed(login, tmp_path, is_busy):
     assert asyncio.run(client.aio.call("reverse", [b"ab"])) == [b"ba"]  # on a new connection
 
 
+@pytest.mark.costly
 def test_banned_name_gets_an_error(processes, login):
     client = mill.connect()
     assert client.call("reverse", [b"ab"]) == [b"ba"]

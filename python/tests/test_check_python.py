@@ -29,6 +29,7 @@ UNUSED_IMPORT = "import os\n"
         ),
     ],
 )
+@pytest.mark.costly
 def test_checks_new_files_only(tmp_path, files, complaint):
     pytest.importorskip("ruff")
     subprocess.run(["git", "init", "--quiet", tmp_path], check=True)

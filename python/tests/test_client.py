@@ -47,6 +47,7 @@ with unittest.TestCase().assertRaisesRegex(pickle.UnpicklingError, "trust=True")
 
 
 @pytest.mark.parametrize("client", ["mill", "mill.connect({!r}, upload=True)"])
+@pytest.mark.costly
 def test_same_script_runs_on_every_client(client, cluster, tmp_path):
     script = tmp_path / "lines.py"
     script.write_text(f"import millrace as mill\nclient = {client.format(cluster.server)}{LINES}")

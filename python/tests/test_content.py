@@ -75,6 +75,7 @@ def test_unused_content_stays_unread(with_video):
     assert column(with_video.map_batches(drop, batch_size=7), "size") == sizes
 
 
+@pytest.mark.costly
 def test_filter_and_with_column_leave_content_unread(with_video):
     data = with_video.filter(lambda r: r["path"]).with_column("n", lambda size: size or None, inputs=["size"])
     assert column(data.map(lambda r: {"n": r["n"]}), "n")[-1] == 300 << 20

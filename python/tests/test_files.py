@@ -77,6 +77,7 @@ def test_only_new_files_are_added():
         ({}, "no column path"),
     ],
 )
+@pytest.mark.costly
 def test_a_refused_file_changes_nothing(columns, says, tmp_path):
     Path("in/link").symlink_to(tmp_path)
     with pytest.raises(mill.JobError, match=says):

@@ -35,6 +35,7 @@ def size_of(folder):
     return size
 
 
+@pytest.mark.costly
 def test_pictures_flow_through_a_model(tmp_path, monkeypatch):
     pictures, side, events, work = 5000, 128, tmp_path / "events", tmp_path / "work"
     for folder in (work, tmp_path / "photos"):
@@ -109,6 +110,7 @@ def test_a_model_loads_once_on_a_cluster(cluster):
 
 @pytest.mark.parametrize("broken", ["before", "after"])
 @pytest.mark.parametrize("columns", [None, "n BIGINT"])
+@pytest.mark.costly
 def test_retry_does_not_repeat_finished_calls(tmp_path, broken, columns):
     paid, fault = tmp_path / "paid", tmp_path / broken
     (tmp_path / "in.csv").write_text("n\n" + "".join(f"{n}\n" for n in range(200)))

@@ -23,6 +23,7 @@ def numbers(folder):
     return sorted(record["n"] for record in mill.read(folder / "out"))
 
 
+@pytest.mark.costly
 def test_changed_code_applies_to_new_records(place):
     client, folder = place
     captured = bytes(600_000)  # it travels in a file with a random name
@@ -83,6 +84,7 @@ def test_incremental_write_to_file_works_without_key(place):
     assert file.read_text() == "n\n1\n2\n"
 
 
+@pytest.mark.costly
 def test_incremental_to_arrow_with_key_returns_each_record_once(place):
     client, folder = place
     data = client.read(folder / "in", incremental=True, key=folder.name)
@@ -107,6 +109,7 @@ def test_incremental_rejects_uses_that_lose_or_duplicate_records(use):
         use(incremental=True, key="k")
 
 
+@pytest.mark.costly
 def test_the_command_line_retries_bad_records(place):
     client, folder = place
     mended = folder / "mended"

@@ -94,6 +94,7 @@ def test_each_result_arrives_before_the_next_item(place):
     assert data.run.stats["job"]["state"] == "JOB_STATE_DONE"
 
 
+@pytest.mark.costly
 def test_a_long_item_does_not_end_the_stream(place):
     items = ({"s": "x" * size} for size in (1, 20 << 20, 2))
     data = place.follow(items, max_bad=1).sql("SELECT length(s) AS n FROM input")
@@ -240,6 +241,7 @@ def test_dropping_the_results_stops_the_job_and_the_generator(place):
 
 
 @pytest.mark.parametrize("how", ["break", "exit", signal.SIGINT, signal.SIGKILL])
+@pytest.mark.costly
 def test_a_script_ends_while_its_generator_is_blocked(place, how):
     script = f"""
 import signal, sys, millrace as mill

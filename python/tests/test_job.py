@@ -58,6 +58,7 @@ def processes_of(folder):
 
 
 @pytest.mark.parametrize("how, on_cluster", [("SIGINT", False), ("SIGKILL", False), ("SIGKILL", True)])
+@pytest.mark.costly
 def test_job_stops_when_caller_dies_even_if_its_fork_survives(how, on_cluster, cluster):
     # A shell's background job ignores SIGINT.
     script = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)" + CALLER

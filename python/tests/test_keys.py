@@ -48,6 +48,7 @@ def test_interrupted_map_resumes(client, capsys, monkeypatch):
 
 
 @pytest.mark.parametrize("captured_bytes", [1, 600_000])
+@pytest.mark.costly
 def test_fixing_second_function_does_not_rerun_first(client, captured_bytes, capsys):
     captured = bytes(captured_bytes)
     data = client.read({"n": range(4)}, **IN_TURN).map(lambda r: {**r, "run": os.environ["MARK"]})

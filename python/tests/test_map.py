@@ -216,6 +216,7 @@ assert list(mill.map(check, items, key="items", retries=0, slots=1)) == items
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
+@pytest.mark.costly
 def test_memory_is_constant_over_ten_million_results() -> None:
     script = r"""
 import re, resource

@@ -41,12 +41,14 @@ REMAINDERS = [
 
 
 @pytest.mark.parametrize(("function", "options"), REMAINDERS)
+@pytest.mark.costly
 def test_filter_keeps_all_types(function, options):
     got = mill.read(TABLE).filter(function, **options).to_arrow()
     assert got == TABLE.filter([n % 3 > 0 for n in range(N)])
 
 
 @pytest.mark.parametrize(("function", "options"), REMAINDERS)
+@pytest.mark.costly
 def test_with_column_keeps_other_columns(function, options):
     got = mill.read(TABLE).with_column("rest", function, **options).to_arrow()
     assert got.drop_columns("rest") == TABLE
@@ -77,6 +79,7 @@ def test_values_stay_with_their_records_after_failures(tmp_path):
         (lambda d: d.with_column("m", len, columns="n BIGINT"), "only the column that the function sets"),
     ],
 )
+@pytest.mark.costly
 def test_misused_verb_raises_job_error(verb, message):
     with pytest.raises(mill.JobError, match=message):
         verb(mill.read(TABLE)).count()
@@ -89,6 +92,7 @@ def test_filter_keeps_text_lines_as_strings(tmp_path):
 
 
 @pytest.mark.parametrize("before", [lambda d: d, lambda d: d.map(lambda r: r, partitions=3)])
+@pytest.mark.costly
 def test_map_groups_makes_one_call_per_group(before):
     keys = [None, math.nan, -math.nan, 0.0, -0.0, 1.5, 1.5]
     records = [{"n": n, "x": keys[n % 7], "s": "a" if n % 50 else None} for n in range(9000)]
@@ -125,6 +129,7 @@ def test_small_groups_share_their_record_batches():
 
 
 @pytest.mark.parametrize("batch_format", ["numpy", "pandas", "arrow", "polars"])
+@pytest.mark.costly
 def test_each_group_gets_its_own_rows_and_types(batch_format):
     pytest.importorskip(batch_format.replace("arrow", "pyarrow"))
     kept = []

@@ -46,6 +46,7 @@ def run(request, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("how", ["run", "submit"])
 @pytest.mark.parametrize("text", ["from lib import ask", "import lib\nask = lib.make()"])
+@pytest.mark.costly
 def test_an_imported_coroutine_makes_64_calls_at_once_in_one_process(run, how, text):
     pids = run(how, {"in.txt": "a\n" * 64, "lib.py": LIBRARY, "job.py": text}, "--python=job.py:ask", "-j64")
     assert pids == [pids[0]] * 64

@@ -22,6 +22,7 @@ def test_is_shared_array_accepts_only_shared_memory(mapped):
     assert not any(map(is_shared_array, [private, mapped.copy(), mapped + 1, np.zeros(2)[1:]]))
 
 
+@pytest.mark.costly
 def test_write_to_copied_memmap_raises(tmp_path):
     out = np.memmap(tmp_path / "out.bin", "int64", "w+", shape=4)
 

@@ -39,6 +39,7 @@ def test_table_uses_own_parameters_or_inherits_them():
     ]
 
 
+@pytest.mark.costly
 def test_shared_step_rejects_conflicting_parameter_values():
     shared = mill.range(1).map(with_day)
     monday, tuesday = (shared.sql("FROM input", param={"DAY": day}) for day in ("mon", "tue"))

@@ -51,12 +51,14 @@ def from_parquet(data, path):
         lambda d, _: d.filter("len(ragged) > 0 OR picture IS NULL").map(lambda r: r),
     ],
 )
+@pytest.mark.costly
 def test_values_keep_their_types(way, tmp_path):
     got = way(mill.read(NUMBERS).map(values), tmp_path)
     assert [described(r) for r in got] == [described(values(r)) for r in NUMBERS]
 
 
 @pytest.mark.parametrize("side", [2, 200])
+@pytest.mark.costly
 def test_tensor_columns_keep_their_arrow_type(side, tmp_path):
     tensors = pa.FixedShapeTensorArray.from_numpy_ndarray(np.ones((N, side, side), "f4"))
     table = pa.table({"n": range(N), "picture": tensors.take([0, 1, 2, 3, 4, None])})
@@ -91,12 +93,14 @@ UNEVEN = [
         lambda d: d.sql("SELECT n_1 + 1 AS m, user FROM (SELECT *, * FROM input)"),
     ],
 )
+@pytest.mark.costly
 def test_pipelined_queries_match_materialized_results(verbs):
     data = mill.read(NUMBERS[:4], batches=4).map(lambda r: {**r, **UNEVEN[r["n"]]})
     assert list(verbs(data).map(lambda r: r)) == list(verbs(data.materialize()))
 
 
 @pytest.mark.parametrize("options", [{}, {"rate": "5000/s"}])
+@pytest.mark.costly
 def test_limit_stops_functions_before_queries(options):
     def decode(record):
         assert record["n"] < 499_999
@@ -158,6 +162,7 @@ def test_type_conflict_is_detected_in_wide_query():
 @pytest.mark.parametrize(
     "x", [[None, 7, None], [1, 2**64, -1], [[[]], [[7]], [None]], [{"a": None}, {"a": 7}, None]]
 )
+@pytest.mark.costly
 def test_nulls_and_numeric_widths_are_not_type_conflicts(x, batches):
     got = returning(x, batches).filter("x IS NOT NULL").map(dict)
     assert [r["x"] for r in got] == [value for value in x if value is not None]
@@ -184,6 +189,7 @@ def test_a_type_that_is_computed_from_nulls_gets_a_note(capfd):
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("options", [{}, {"rate": "5000/s"}])
+@pytest.mark.costly
 def test_misspelled_columns_fail(options):
     data = mill.read(NUMBERS).map(lambda r: {**r, "score": 2}, **options)
     for wrong in data.filter("scroe > 1").map(lambda r: r), data.select("scroe").limit(1):
@@ -197,6 +203,7 @@ def test_a_batch_may_lose_all_columns():
     assert [r["k"] for r in data.drop_columns("a").map(lambda r: {"k": "".join(r)})] == ["", "", "b"]
 
 
+@pytest.mark.costly
 def test_shuffle_of_pictures_needs_little_memory():
     data = mill.range(300, max_memory="512MiB").map(
         lambda r: {**r, "p": np.full((3, 224, 224), r["id"], "f4")}
@@ -209,11 +216,13 @@ def test_shuffle_of_pictures_needs_little_memory():
     ("sql", "want"),
     [("v[1]", 2), ("v::VARCHAR LIKE '[2%'", True), ("typeof(v)", "TINYINT[]"), ("v < w", True)],
 )
+@pytest.mark.costly
 def test_queries_see_the_large_tensors_that_they_read(sql, want):
     data = mill.range(1).map(lambda _: {c: np.full(20_000, n, "i1") for n, c in enumerate("uvw", 1)})
     assert [(r["m"], r["u"][0], r["v"][0]) for r in data.with_column("m", sql)] == [(want, 1, 2)]
 
 
+@pytest.mark.costly
 def test_queries_after_no_records():
     nothing = mill.read(NUMBERS).map(lambda r: None)
     assert list(nothing.drop_columns("x").filter("s LIKE 'a'").select("id").sort("id")) == []
@@ -237,6 +246,7 @@ def test_many_batches_write_one_schema(tmp_path):
 
 
 @pytest.mark.parametrize("rows_per_page", [1, 4, 100])
+@pytest.mark.costly
 def test_a_batch_that_begins_inside_a_row_group_gets_its_own_pictures(tmp_path, rows_per_page):
     pictures = mill.range(12).map(lambda r: {"v": np.full((200 + r["id"], 200, 3), r["id"], "u1")})
     pictures.write(own := tmp_path / "own.parquet")

@@ -35,6 +35,7 @@ def count_calls(log, *commands):
     return len(Path(log).read_text().splitlines())
 
 
+@pytest.mark.costly
 def test_memoized_function():
     command = commands_with("memoized.py")[0]
 
@@ -56,6 +57,7 @@ def test_memoized_function():
 
 
 @pytest.mark.parametrize("language", ["sql", "python"])
+@pytest.mark.costly
 def test_anti_join(language):
     daily = [[sys.executable, "examples/reruns/locate.py"]]
     if language == "sql":

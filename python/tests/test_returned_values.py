@@ -113,6 +113,7 @@ def test_likely_mistakes_get_a_note(capsys):
     assert '"lable"' in notes and '"s.y"' in notes and "each dict is treated as one record" in notes
 
 
+@pytest.mark.costly
 def test_invalid_result_does_not_cause_a_retry(tmp_path):
     def paid(log, answer):
         async def ask(record):
@@ -179,6 +180,7 @@ def test_dropped_index_of_ids_is_reported(function, is_told, capfd):
         (lambda b: pa.ListArray.from_arrays([0, 0, 0, 2**23], pa.nulls(2**23)), "values without content"),
     ],
 )
+@pytest.mark.costly
 def test_a_column_that_would_change_is_refused(column, error):
     with pytest.raises(mill.JobError, match=error):
         list(mill.read({"n": [3, 1, 2]}, batches=1).with_column("v", column, batch_size=3))

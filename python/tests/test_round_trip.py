@@ -194,12 +194,14 @@ CHAINS = [*FORMATS, "records-records", "numpy-pandas", "arrow-polars"]
 
 
 @pytest.mark.parametrize("chain", CHAINS)
+@pytest.mark.costly
 def test_common_types_are_unchanged(chain, capsys):
     arrays = columns(COMMON, lambda maker: [maker.choices(NESTINGS, k=depth) for depth in (0, 1, 3)])
     assert changes(arrays, chain.split("-"), capsys) == ({}, {})
 
 
 @pytest.mark.parametrize("chain", CHAINS)
+@pytest.mark.costly
 def test_other_types_are_unchanged_or_noted(chain, capsys):
     arrays = [
         *columns(RARE, lambda maker: [[], maker.choices(NESTINGS)]),

@@ -77,6 +77,7 @@ def doubled(data):
         (lambda m: doubled(mill.range(5).join(m, "id")), ALL[:5] * 2),
     ],
 )
+@pytest.mark.costly
 def test_shared_function_is_called_once(use, want, log):
     assert ids(use(mill.range(N).map(log.function))) == sorted(want)
     assert log.calls == N
@@ -93,6 +94,7 @@ def test_shared_function_is_called_once(use, want, log):
         lambda d: d.join(d.filter("random() < 0.5"), "id"),
     ],
 )
+@pytest.mark.costly
 def test_sample_and_its_complement_contain_each_record_once(draw):
     data = mill.range(2000)
     sample = draw(data)
@@ -133,6 +135,7 @@ def test_a_seed_chooses_the_same_records_after_a_shared_step():
     assert ids(data.join(sample, "id")) == ids(sample)
 
 
+@pytest.mark.costly
 def test_each_action_computes_again(log, tmp_path):
     data = doubled(mill.range(N).map(log.function))
     assert "paid" in data.explain()
@@ -191,6 +194,7 @@ def test_a_shared_function_may_return_nothing():
         ("a.jsonl", '{"line":"a"}\n', lambda d: d.sample(1), [{"line": "a"}]),
     ],
 )
+@pytest.mark.costly
 def test_shared_step_keeps_text_lines_as_strings(name, text, steps, want, tmp_path):
     (tmp_path / name).write_text(text)
     data = steps(mill.read(tmp_path / name))
@@ -260,6 +264,7 @@ def seen_batches(data):
         (lambda d: d.with_column("x", lambda b: b["id"].astype("i2"), batch_size=1), seen_batches),
     ],
 )
+@pytest.mark.costly
 def test_a_function_gets_the_same_records_as_without_sharing(first, then):
     data = first(mill.range(4))
     assert list(then(data).union(then(data))) == list(then(data)) * 2
@@ -276,6 +281,7 @@ TYPED = {"month": "INTERVAL 1 MONTH", "no": "NULL::INT", "empty": "[]::INT[]", "
         lambda d: d.with_columns(TYPED).with_column("x", abs, inputs="id"),
     ],
 )
+@pytest.mark.costly
 def test_typed_columns_keep_their_values_and_types(first):
     data = first(mill.range(2, max_bad=5))
     text = "concat_ws(' ', DATE '2021-02-01' + month, year(far), typeof(no), typeof(empty))"

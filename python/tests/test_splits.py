@@ -36,6 +36,7 @@ def numbers(data):
 
 
 @pytest.mark.parametrize("columns", [None, "n BIGINT"])
+@pytest.mark.costly
 def test_read_splits_accepts_supported_result_types(columns):
     def read(split):
         yield pa.record_batch({"n": [0, 1]})
@@ -58,6 +59,7 @@ def test_each_split_is_a_batch():
     assert data.run.stats["job"]["stats"]["batches_done"] == "50"
 
 
+@pytest.mark.costly
 def test_read_splits_rejects_invalid_use():
     for read, message in [
         (lambda _: [(1, "a")], r"dict\(zip"),
@@ -104,6 +106,7 @@ def test_read_function_is_called_according_to_its_signature():
         (lambda d: d.sql("SELECT unnest({c: 0}), * FROM input").select("c_1"), "a B c", {"c_1": 3}),
     ],
 )
+@pytest.mark.costly
 def test_read_function_receives_only_used_columns(chain, asked, answer):
     def read(split, columns):
         assert columns == asked.split()
@@ -112,6 +115,7 @@ def test_read_function_receives_only_used_columns(chain, asked, answer):
     assert list(chain(mill.read_splits([0], read, columns=dict.fromkeys("aBc", "INT")))) == [answer]
 
 
+@pytest.mark.costly
 def test_splits_of_any_type_are_iterated_once():
     @dataclasses.dataclass
     class Range:
@@ -168,10 +172,12 @@ def failing(folder, fail):
 
 
 @pytest.mark.parametrize("fail", [lambda call: 1 / (call - 1), lambda call: call > 1 or os._exit(1)])
+@pytest.mark.costly
 def test_a_failed_split_is_read_again(tmp_path, fail):
     assert numbers(mill.read_splits(range(3), failing(tmp_path, fail)).select("n")) == list(range(9))
 
 
+@pytest.mark.costly
 def test_read_splits_resumes_after_worker_is_killed(tmp_path):
     read = failing(tmp_path, lambda call: call > 1 or (os.kill(os.getppid(), 9), os._exit(1)))
     data = mill.read_splits(range(3), read, columns="n INT, pad BLOB").select("n")
@@ -181,6 +187,7 @@ def test_read_splits_resumes_after_worker_is_killed(tmp_path):
     assert sorted(numbers(mill.read("out/"))) == list(range(9))
 
 
+@pytest.mark.costly
 def test_a_bad_split_is_dead_lettered_whole_and_retried(tmp_path):
     read = failing(tmp_path, lambda _: (tmp_path / "mended").read_text())
     data = mill.read_splits(range(3), read, columns="n INT, pad BLOB", max_bad=1, retries=0).select("n")
@@ -236,6 +243,7 @@ def memory_of(pid):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.costly
 def test_a_split_need_not_fit_into_memory():
     megabytes, most = (5000, 500) if os.environ.get("SPLIT_TESTS") == "full" else (700, 700)
     samples = []
@@ -256,6 +264,7 @@ def recipe(anchor, path):
     return scope
 
 
+@pytest.mark.costly
 def test_excel_recipe():
     import openpyxl
 

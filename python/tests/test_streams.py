@@ -281,6 +281,7 @@ def test_for_each_on_a_cluster(cluster, capfd):
     assert "may repeat its last 40 s" in capfd.readouterr().err
 
 
+@pytest.mark.costly
 def test_the_bulk_insert_example(tmp_path):
     script = ROOT / "examples/python/bulk_insert.py"
     (tmp_path / "examples").symlink_to(ROOT / "examples")
@@ -351,6 +352,7 @@ def test_map_with_state_on_finite_input():
     assert sorted((record["k"], record["sum"]) for record in got[30:]) == [(0, None), (1, None), (2, None)]
 
 
+@pytest.mark.costly
 def test_map_with_state_in_a_stream_keeps_the_state_after_an_edit(log, tmp_path):
     append = appender(tmp_path / "seen")
 

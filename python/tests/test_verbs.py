@@ -73,6 +73,7 @@ def logged(path):
         ),
     ],
 )
+@pytest.mark.costly
 def test_verb_agrees_with_pandas(verb, want):
     got = verb(mill.from_pandas(FRAME)).take_all()
     assert got == rows(want)

@@ -26,6 +26,7 @@ OTHER_CONSTRUCTOR = "class Circle:\n    def __init__(self, radius): pass\n"
     ("place", "old_source"),
     [("item", None), ("item", OTHER_CONSTRUCTOR), ("variable", ""), ("import", None), ("import", "")],
 )
+@pytest.mark.costly
 def test_the_error_names_both_versions(cluster, tmp_path, monkeypatch, place, old_source):
     install(tmp_path / "site-packages", "2.0", NEW)
     monkeypatch.syspath_prepend(tmp_path / "site-packages")

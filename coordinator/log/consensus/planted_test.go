@@ -55,9 +55,7 @@ func unless(n int) int { if bug == n { return 0 }; return 1 }
 `
 
 func TestSimulation_FindsPlantedBugs(t *testing.T) {
-	if !longtest.UsesLargeSizes() {
-		t.Skip("compiles the package")
-	}
+	longtest.SkipCostly(t)
 	program := compileWithPlantedBugs(t)
 	for i, b := range plantedBugs {
 		t.Run(b.name, func(t *testing.T) {

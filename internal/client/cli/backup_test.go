@@ -51,7 +51,7 @@ func TestBackup_KeepsOnlyVerifiedCopies(t *testing.T) {
 }
 
 func TestBackup_TakenUnderLoadIsRestorable(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	w := newWorkspace(t, bookFiles)
 	c := w.startCluster("--store", filepath.Join(w.dir, "store"))
 	c.listJobs() // waits until the coordinator leads

@@ -32,7 +32,7 @@ func TestCancel_SelectsJobsByUser(t *testing.T) {
 // A ban also applies on the standby coordinator, both before and after a failover. A user who logged in with only
 // the first coordinator's address still finds the standby.
 func TestBan_AppliesOnEveryCoordinator(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	w := newWorkspace(t, nil)
 	w.run("", "admin", "certs", "pki")
 	first := w.startCluster("--pki", "pki", "--store", "store")

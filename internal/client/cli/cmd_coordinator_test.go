@@ -6,6 +6,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestStartup_PrintsAddresses(t *testing.T) {
@@ -31,6 +33,7 @@ func TestStartup_PrintsAddresses(t *testing.T) {
 }
 
 func TestStartup_RejectsInvalidSettings(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, nil).startCluster()
 	for _, test := range []struct {
 		args   []string

@@ -194,7 +194,7 @@ func TestDeadExport_SkipsTruncatedRecords(t *testing.T) {
 
 // An export has only records of the input, because the same job would apply its first steps twice to any other.
 func TestDeadExport_RejectsRecordsOfLaterSteps(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)

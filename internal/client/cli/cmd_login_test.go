@@ -14,6 +14,7 @@ import (
 
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/tests/harness"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -119,6 +120,7 @@ func TestCoordinators_ListsCoordinatorWithTwoAddressesOnce(t *testing.T) {
 }
 
 func TestWorker_RenewsCertificateAfterOneDay(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := startTLSCluster(t)
 	c.writeTokenFile("worker.token", "--role", "worker")
 	worker := c.startServer("worker", "--token", "worker.token", "--name", "w1", "--data-root", ".")

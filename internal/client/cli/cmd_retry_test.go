@@ -50,6 +50,7 @@ func (c *testCluster) submitJobWithTwoBadLines(args ...string) string {
 // A retried record that succeeds appears at its original position in the result. A record that fails again can be
 // retried again.
 func TestRetry_PutsRecordsAtOriginalPositions(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := startClusterWithTwoBadLines(t)
 	id := c.submitJobWithTwoBadLines()
 	c.writePrivateFile("broken", "n0321\n")
@@ -68,7 +69,7 @@ func TestRetry_PutsRecordsAtOriginalPositions(t *testing.T) {
 
 // An aggregate includes the retried records, even after a restart of the coordinator.
 func TestRetry_UpdatesAggregateAfterRestart(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	ports, err := harness.FreePorts(2) // fixed ports, for the restart
 	if err != nil {
@@ -98,7 +99,7 @@ func (c *testCluster) restartCoordinator(args ...string) {
 }
 
 func TestRetry_AddsRecordsToOutputFolder(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	c := startClusterWithTwoBadLines(t)
 	id := c.submitJobWithTwoBadLines("--output", "out")
 	c.writePrivateFile("broken", "n0321\n")
@@ -132,7 +133,7 @@ func (c *testCluster) readPartFiles(folder string) string {
 
 // A retry that fails changes nothing, and says why.
 func TestRetry_FailureLeavesResultUnchanged(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	c := startClusterWithTwoBadLines(t)
 	id := c.submitJobWithTwoBadLines()
 	before := c.runClient("result", id)
@@ -150,6 +151,7 @@ func TestRetry_FailureLeavesResultUnchanged(t *testing.T) {
 
 // The error says why a job has nothing to retry.
 func TestRetry_ExplainsWhyNothingIsRetriable(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := startClusterWithBooks(t)
 	id := c.submit("--command", "cat", "books/a.txt")
 	c.runClient("get", "--watch", "-q", id)
@@ -180,7 +182,7 @@ func wantOnlyFailedFileRerun(t *testing.T, dir string) {
 
 // A failed job keeps its uploads and its finished output files, also across a restart.
 func TestRetry_ContinuesFailedJobAfterRestart(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	ports, err := harness.FreePorts(2)
 	if err != nil {
 		t.Fatal(err)
@@ -200,6 +202,7 @@ func TestRetry_ContinuesFailedJobAfterRestart(t *testing.T) {
 
 // A retry never uses an old plan to read a changed file.
 func TestRetry_RejectsOrReplansChangedInput(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, fourTextFiles).startCluster()
 	c.startWorker("w1")
 	args := invocationLoggingArgs(c.dir)

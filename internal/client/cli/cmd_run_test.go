@@ -52,6 +52,7 @@ func TestRun_CallsGoFunctions(t *testing.T) {
 }
 
 func TestOutputFormat_AppliesToSQLResult(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"a.csv": "k,v\nx,1\ny,2\n", "b.csv": "k,v\nx,3\n"})
 	const query = "SELECT k, sum(v) AS total FROM input GROUP BY k ORDER BY k"
@@ -118,7 +119,7 @@ func TestSQL_FilteredOutBatchStillHasResult(t *testing.T) {
 
 // A job with many bad records finishes, even if every one of its first batches has some.
 func TestBadRecords_InEveryBatchDoNotStallJob(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	var lines strings.Builder
 	for i := range 1000 {
 		fmt.Fprintln(&lines, i, map[bool]string{true: "BAD"}[i%20 == 10])
@@ -207,6 +208,7 @@ func TestSQL_EmptyResultKeepsColumns(t *testing.T) {
 }
 
 func TestBadRecords_AreReportedWithLocation(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"a.csv": "k,v\n" + strings.Repeat("x,1\n", 1_000_000) + "x,lots\nx,1\n"})
 	const query = "SELECT sum(v) AS s FROM input"

@@ -22,7 +22,7 @@ import (
 
 // A job survives the end of its coordinator, and a copy of the store works as a backup.
 func TestStoreCheck_VerifiesLiveStoreAndBackup(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	w := newWorkspace(t, bookFiles)
 	store := filepath.Join(w.dir, "store")
 	c := w.startCluster("--store", store)

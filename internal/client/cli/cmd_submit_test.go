@@ -56,7 +56,7 @@ func TestSubmit_SameKeyReturnsSameJob(t *testing.T) {
 
 // A job on a cluster has the same output and exit status as a local run.
 func TestSubmit_WaitMatchesLocalRun(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	c := startClusterWithBooks(t)
 	c.writePrivateFile("job.yaml", "source: {range: {to: 100}}\nstages: [{command: wc -l}]\nbatch: {batches: 4}\n")
 	for _, args := range [][]string{
@@ -160,7 +160,7 @@ func TestSubmit_SendsSmallStdinInline(t *testing.T) {
 
 // Interrupting a command that waits for a job ends only the command. The job keeps running.
 func TestInterrupt_StopsWaitingButNotJob(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	c := startClusterWithBooks(t)
 	for _, args := range [][]string{{"submit", "--wait", "--function", "nobody", "books/a.txt"}, {"get", "--watch"}} {
 		if args[0] == "get" {
@@ -398,6 +398,7 @@ func TestSubmit_WarnsThatResultExpires(t *testing.T) {
 }
 
 func TestSubmit_ResolvesDotDotUnlessAfterSymlink(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, map[string]string{"in/a.txt": "a\n", "deep/sub/b.txt": ""}).startCluster()
 	c.startWorker("w1")
 	if err := os.Symlink("deep/sub", c.dir+"/link"); err != nil {

@@ -44,7 +44,7 @@ func (w *workspace) logInAsGuest(name, role string) *workspace {
 const listenOnAnyPortFlag = "--listen=127.0.0.1:0"
 
 func TestUp_RunsOnlyOwnersPrograms(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	w := newWorkspace(t, map[string]string{"data/a": "a\n"})
 	job := []string{"submit", "--wait", "--quiet", "--command=cat", "data/a"}
 	up := w.startUpWithLocalLauncher(listenOnAnyPortFlag, "--data-root=data", "--log=debug")
@@ -83,7 +83,7 @@ func (p *serverProcess) clusterFolder() clusterFolder {
 }
 
 func TestUp_WritesAuditLogAndLimitsBatchTime(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	w := newWorkspace(t, map[string]string{"data/a": "a\n"})
 	up := w.startUpWithLocalLauncher(listenOnAnyPortFlag, "--data-root=data", "--allow-command=sleep", "--max-batch-time=1s")
 	w.want(w.logInAsGuest("a-guest", "client").run("", "submit", "--wait", "--quiet", "--retries=0", "--command=sleep 1000", "data/a"), 1, "", "--max-batch-time")
@@ -118,7 +118,7 @@ func (w *workspace) checkTokensArePrivate() {
 }
 
 func TestUp_ContinuesJobsOnAnotherPort(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	w := newWorkspace(t, map[string]string{"a": "a\n"})
 	first := w.startServer("up", "script", "true", listenOnAnyPortFlag) // this launcher starts nothing
 	id := strings.TrimSpace(w.mustStdout(w.run("", "submit", "--command=cat", "a")))

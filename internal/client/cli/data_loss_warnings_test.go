@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // runAndWantNoNote runs a command, and checks that it gives no note of the given kind.
@@ -71,6 +72,7 @@ func TestDeadLettersFile_GrowsAcrossIncrementalRuns(t *testing.T) {
 }
 
 func TestDeadLettersFile_KeepsRecordsOfOtherRuns(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := startDefaultCluster(t, map[string]string{"s.sh": `[ -e "$(dirname "$0")/$1.ok" ]`})
 	submit := append(c.splitArgs("submit --wait --incremental -o out/ --dead-letters dead --command"), c.scriptCommand("s.sh")+" {}", ":::")
 	c.want(c.run("", append(submit, "first")...), 1, "")
@@ -99,6 +101,7 @@ func TestDeadLettersFile_IsNotWrittenByDryRun(t *testing.T) {
 }
 
 func TestWarnings_ReportRoundingInUnifiedSchemas(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for _, c := range []struct {
 		first, second string
@@ -124,6 +127,7 @@ func TestWarnings_ReportRoundingInUnifiedSchemas(t *testing.T) {
 }
 
 func TestIncremental_WarnsOfEditedCode(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, c := range []struct{ stage, file, text string }{
 		{"--command 'sh step.sh'", "step.sh", "cat\n"},
 		{"--python step.py:f", "step.py", "def f(line): return line\n"},

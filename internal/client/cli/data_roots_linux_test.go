@@ -14,7 +14,7 @@ import (
 // A worker keeps its data root open, so replacing the folder between two starts gives the workers different folders at
 // the same path, without any mount.
 func TestCluster_FailsIfWorkersSeeDifferentFiles(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, map[string]string{"shared.txt": "a\n"}).startCluster()
 	data := filepath.Join(t.TempDir(), "data")
@@ -98,7 +98,7 @@ func TestCluster_FailsIfWorkersSeeDifferentFiles(t *testing.T) {
 }
 
 func TestCluster_ComparesNestedDataRoots(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, nil).startCluster()
 	data := filepath.Join(t.TempDir(), "data")

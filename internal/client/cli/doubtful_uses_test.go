@@ -229,6 +229,7 @@ func TestDoubtfulColumns_SumsMatchThoseOfNumbers(t *testing.T) {
 }
 
 func TestDoubtfulColumns_SumRefusesToRoundLargeNumber(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newInProcessWorkspace(t, map[string]string{
 		"late.csv": "k,v\nx,3.10\nx,3.1\n" + strings.Repeat("x,1\n", 600_000) +
@@ -252,6 +253,7 @@ func TestDoubtfulColumns_SumRefusesToRoundLargeNumber(t *testing.T) {
 }
 
 func TestDoubtfulColumns_SumRefusesOverflowAfterSample(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	versions := "k,v\nx,3.10\nx,3.1\n" + strings.Repeat("x,1\n", 600_000)
 	w := newInProcessWorkspace(t, map[string]string{

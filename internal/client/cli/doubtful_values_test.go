@@ -3,6 +3,8 @@ package cli
 import (
 	"fmt"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestDoubtfulValues_AreSettledKeptOrRefused(t *testing.T) {
@@ -69,6 +71,7 @@ func TestDoubtfulValues_AfterSampleNeverChangeSilently(t *testing.T) {
 }
 
 func TestDoubtfulValues_IncrementalJobFollowsEarlierRuns(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for _, c := range []struct {
 		query         string

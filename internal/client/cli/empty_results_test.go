@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -29,6 +30,7 @@ func firstWordsOf(kind *note.Kind) string {
 }
 
 func TestEmptyResult_AddsNoColumnsToFolder(t *testing.T) {
+	longtest.SkipCostly(t)
 	w := newEmptyInputWorkspace(t)
 	for _, format := range []string{"parquet", "arrow"} {
 		for _, job := range [][]string{
@@ -134,6 +136,7 @@ func TestStream_WaitsForValuesOfNamedColumns(t *testing.T) {
 }
 
 func TestStream_WaitsForRecordThatShowsFormat(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const records = `{"a":41}` + "\n"
 	for name, c := range map[string]struct {

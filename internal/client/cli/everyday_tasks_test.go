@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/storetest"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
@@ -117,6 +118,7 @@ var everydayTasks = []everydayTask{{
 }}
 
 func TestEverydayTasks_NeedAtMostTwoCommands(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	t.Parallel()
 	for _, task := range everydayTasks {

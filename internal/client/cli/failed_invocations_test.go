@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // threeItemFiles has input files with the items a, b and c, and a script that logs and prints the item it gets. The
@@ -54,6 +55,7 @@ func (w *workspace) wantItemsRun(want string) {
 }
 
 func TestFailedInvocation_IsDeadLettered(t *testing.T) {
+	longtest.SkipCostly(t)
 	forEachItemSource(t, func(w *workspace, run func(string) commandResult) {
 		w.want(run(""), 1, "a\nc\n", "1 invocation failed", "exited with status 3")
 		w.wantItemsRun("abc")
@@ -63,6 +65,7 @@ func TestFailedInvocation_IsDeadLettered(t *testing.T) {
 }
 
 func TestFailedInvocation_BlocksLaterAggregate(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	forEachItemSource(t, func(w *workspace, run func(string) commandResult) {
 		w.want(run("--sql 'SELECT count(*) n FROM input' -o n.csv"), 1, "", "a later step combines", "--max-bad 1")

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -115,6 +116,7 @@ func wantFewLeases(t *testing.T, leases int64, failures int) {
 }
 
 func TestFailureCost_GrowsWithNumberOfFailures(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	skipWithoutReadCounters(t)
 	t.Parallel()
@@ -145,6 +147,7 @@ func TestFailureCost_GrowsWithNumberOfFailures(t *testing.T) {
 // Each failed record is also called on the other host. That call is its retry if the retry was postponed, and otherwise
 // its extra attempt.
 func TestFailureCost_GrowsWithNumberOfFailuresOnTwoHosts(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	skipWithoutReadCounters(t)
 	t.Parallel()

@@ -41,7 +41,7 @@ func TestFileList_IsReadByLocalRun(t *testing.T) {
 // can still be replayed and retried. The retry ignores a file that was added in the meantime, and fails if a file
 // has changed.
 func TestFileList_IsReusedByRetryAfterRestart(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	ports, err := harness.FreePorts(2)
 	if err != nil {
 		t.Fatal(err)
@@ -73,7 +73,7 @@ func TestFileList_IsReusedByRetryAfterRestart(t *testing.T) {
 // The test first fails the job with a bad record, so that a new worker can continue the job after the file list is
 // damaged.
 func TestFileList_CorruptionFailsOnlyItsJob(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	c := newManyFilesWorkspace(t).startCluster("--store", "store")
 	first := c.startWorker("w1", "--slots", "1")
 	job := []string{"--retries", "0", "--batch", "600files", "--command", c.scriptCommand("picky.sh"), "in"}
@@ -112,7 +112,7 @@ func TestFileList_SupportsRestartWithWiderType(t *testing.T) {
 // The job's spec, the context of its first stage, and its last lease are each too large for a message. They must
 // be passed through the store.
 func TestLargeJob_OversizedMessagesGoThroughStore(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	padding := strings.Repeat("x", 100<<10)
 	env := fmt.Sprintf("{A: %s, B: %[1]s, C: %[1]s, D: %[1]s, E: %[1]s, F: %[1]s}", padding)
 	c := newWorkspace(t, map[string]string{"job.yaml": "source: {range: {to: 12}}\nbatch: {batches: 12}\nretries: 0\nstages:\n" +
@@ -150,7 +150,7 @@ func TestLargeJob_OversizedMessagesGoThroughStore(t *testing.T) {
 
 // The job and its plan are each too large for gRPC to read in one piece.
 func TestLargeJob_SpecAndPlanAreSentInChunks(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	job := "source: {records: [a, b]}\nstages:\n"
 	for range 8 {
 		job += "- command: cat\n  command_options:\n    env:\n"

@@ -5,6 +5,8 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // newPythonWorkspace is like newWorkspace, for a test that needs SQL and the given Python modules.
@@ -46,6 +48,7 @@ func TestFilesFormat_WorksOnCluster(t *testing.T) {
 }
 
 func TestPythonBatches_ArraysKeepTheirTypes(t *testing.T) {
+	longtest.SkipCostly(t)
 	w := newPythonWorkspace(t, map[string]string{
 		"n.txt": "1\n2\n3\n",
 		"f.py": `

@@ -29,7 +29,7 @@ func TestConnect_ErrorNamesRefusingProxy(t *testing.T) {
 }
 
 func TestConnect_WaitingCommandReportsOutage(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, nil).startCluster("--store", "store")
 	client := harness.Start(t, c.newCommand("submit", "--server", c.coordinator.startupInfo["listen"],
 		"--wait", "--events=/dev/stderr", "--command=echo {}", ":::", "1"))

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -34,6 +35,7 @@ func (w *workspace) publishCA(version, days string) *x509.Certificate {
 }
 
 func TestPKI_RunsClusterFromOnlyCAAcrossRenewal(t *testing.T) {
+	longtest.SkipCostly(t)
 	if _, err := exec.LookPath("openssl"); err != nil {
 		t.Skip("SKIPPED: no openssl")
 	}

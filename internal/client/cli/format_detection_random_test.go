@@ -220,6 +220,7 @@ func (in *randomInput) randomRunArgs(r *rand.Rand, query string) []string {
 
 // The words of a query, the borders of batches and an identity step must not change the table that an input gives.
 func TestFormatDetection_IsIndependentOfQueryAndBatches(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	first, count := uint64(1), uint64(longtest.Size(1, 4)*len(randomInputKinds))
 	if *inputSeedFlag > 0 {

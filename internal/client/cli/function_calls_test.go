@@ -121,6 +121,7 @@ func (w *workspace) callCountsByRecord() map[int]int {
 // When a call fails, only that call is repeated, and every record is counted once. This holds for every kind of
 // source.
 func TestFunctionCalls_RepeatOnlyFailedRecords(t *testing.T) {
+	longtest.SkipCostly(t)
 	t.Parallel()
 	const records = 1000
 	lines, long := formatNumberRange("%d\n", 0, records), formatNumberRange("%d"+strings.Repeat("x", 5000)+"\n", 0, records)
@@ -201,6 +202,7 @@ func TestFunctionCalls_FailureSparesValuesOnSameLine(t *testing.T) {
 }
 
 func TestFunctionCalls_UseEverySlot(t *testing.T) {
+	longtest.SkipCostly(t)
 	t.Parallel()
 	lines := formatNumberRange("%d\n", 0, 2000)
 	for name, job := range map[string]string{
@@ -245,6 +247,7 @@ func TestFunctionCalls_StopAtLimit(t *testing.T) {
 // On two workers, each good record is passed to exactly one call. That also holds when the bad records are retried
 // later, and when the records come from an earlier stage.
 func TestFunctionCalls_RunOncePerRecordOnCluster(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	t.Parallel()
 	for name, stages := range map[string]string{

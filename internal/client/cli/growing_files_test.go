@@ -96,7 +96,7 @@ func appendRecords(path, header, recordFormat string, random *rand.Rand) (comple
 // Each result must be that of a prefix of whole records, which includes those that were complete at submission. A job
 // that has planned an unfinished record may fail instead, and is then repeated.
 func TestGrowingFile_RandomAppends(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, nil).startCluster()
 	c.startWorker("w")

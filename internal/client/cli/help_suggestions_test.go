@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestSuggestions_ShellOperatorsNeedShellOrQuotes(t *testing.T) {
@@ -89,6 +90,7 @@ func TestDryRun_PrintsCommandsWithoutRunningThem(t *testing.T) {
 }
 
 func TestPython_AcceptsValueListsAndPipes(t *testing.T) {
+	longtest.SkipCostly(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)
 	}

@@ -96,6 +96,7 @@ func TestSchemaInference_AmbiguousLateValueFailsJob(t *testing.T) {
 }
 
 func TestHints_SuggestMaxBadOnlyIfSomeCallsSucceed(t *testing.T) {
+	longtest.SkipCostly(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)
 	}

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // runAndWantNoOutput runs a command with --quiet, which must succeed and print nothing.
@@ -48,6 +49,7 @@ func TestIncremental_ArchivedInputCausesNoWarning(t *testing.T) {
 }
 
 func TestIncremental_IdleRunWarnsOnceOfChangedTable(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for _, job := range []string{
 		`"SELECT p n FROM input, 'l.csv'" in -o out/`,
@@ -69,6 +71,7 @@ func TestIncremental_IdleRunWarnsOnceOfChangedTable(t *testing.T) {
 }
 
 func TestIncrementalReplace_KeepsRowsOfUnchangedFiles(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const join = `"SELECT n * p AS n FROM input, 'l.csv'"`
 	const scale = "'SELECT n * $p::INT AS n FROM input' --param p="

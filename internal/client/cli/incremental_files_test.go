@@ -32,6 +32,7 @@ func (w *workspace) runWhileTouchingFile(name, command string) commandResult {
 
 // Each step consists of a change to the input, and the rows that the next run prints.
 func TestIncremental_ReadsNewRecordsOnce(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	t.Parallel()
 	steps := [][2]string{
@@ -73,6 +74,7 @@ func TestIncremental_InputMayGrowWhileRead(t *testing.T) {
 // Each case runs a job, changes the input, and runs the job again to get a note. The test then tries each fix that
 // the note suggests, and compares the sorted output with the given lines.
 func TestIncremental_FileNotesHaveWorkingRemedies(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const (
 		rows     = "'SELECT n FROM input' in"
@@ -144,6 +146,7 @@ func TestIncremental_ReadsGrowthOfSkippedFile(t *testing.T) {
 }
 
 func TestIncremental_DecompressedFileIsChange(t *testing.T) {
+	longtest.SkipCostly(t)
 	for choice, want := range map[string]string{"skip": "", "add": "a\n"} {
 		t.Run(choice, func(t *testing.T) {
 			w := newWorkspace(t, nil)
@@ -226,6 +229,7 @@ func TestIncremental_DetectsOnlyRealRenames(t *testing.T) {
 
 // One job replaces its output, and a second job sums up that output.
 func TestIncremental_DownstreamJobDetectsRebuiltInput(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const rows, totals = "--incremental 'FROM input' in -o middle/", "--incremental 'SELECT k, sum(n) n FROM input GROUP BY k' in -o middle/"
 	const ordinary = "'SELECT sum(n) n FROM input' in -o middle/ --overwrite"
@@ -264,6 +268,7 @@ func TestIncremental_DownstreamJobMayDeleteItsInput(t *testing.T) {
 }
 
 func TestIncremental_WaitsForLastRowWithoutNewline(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const command = "run -q --incremental --key k 'FROM input' in/a.csv"
 	w := newWorkspace(t, map[string]string{"in/a.csv": "id,v\n1,10\n2,2"})
@@ -290,6 +295,7 @@ func TestIncremental_FileWithPrefixOfDeletedOneIsNew(t *testing.T) {
 
 // Each case replaces a file that was read, and says whether the new file may repeat it.
 func TestIncremental_RejectsPossibleCopyOfDeletedFile(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	t.Parallel()
 	for change, repeats := range map[string]bool{

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // loggingProgramFiles has a program that logs its call, and prints its file unless the file "broken" lists it.
@@ -45,6 +46,7 @@ func (w *workspace) newIncrementalRunner(verb string, commonFlags ...string) fun
 
 // If the program fails for a file, the file still counts as new, so every later run tries it again until it succeeds.
 func TestIncrementalItems_FailedFileRunsAgain(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, verb := range []string{"run", "submit --wait"} {
 		t.Run(verb, func(t *testing.T) {
 			w := newWorkspace(t, loggingProgramFiles)
@@ -97,6 +99,7 @@ func TestIncrementalItems_RetryDuplicatesNoFile(t *testing.T) {
 }
 
 func TestIncrementalItems_OldFailuresDoNotBlockNewValues(t *testing.T) {
+	longtest.SkipCostly(t)
 	w := newWorkspace(t, echoProgramFiles)
 	var old []string
 	for i := range 2 * 20 { // twice as many as stop a job early
@@ -141,6 +144,7 @@ func TestIncrementalItems_SuccessfulRetryPinsCommand(t *testing.T) {
 }
 
 func TestIncrementalItems_RebuildOnlyOutdatedNamedOutputs(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, flags := range []string{"", "--skip-existing"} {
 		t.Run(flags, func(t *testing.T) {
 			w := newWorkspace(t, loggingProgramFiles)
@@ -259,6 +263,7 @@ func TestIncremental_WarnsOfChangedTable(t *testing.T) {
 }
 
 func TestIncremental_UploadWaitsForLastLine(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, map[string]string{"in/a.csv": "k\n1\n2"}).startCluster()
 	c.startWorker("w")
@@ -268,6 +273,7 @@ func TestIncremental_UploadWaitsForLastLine(t *testing.T) {
 }
 
 func TestIncremental_EveryRunWarnsOfPendingDeadLetters(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, verb := range []string{"run", "submit --wait"} {
 		for remedy, want := range []string{"a a b", "a a"} {
 			t.Run(verb+" "+want, func(t *testing.T) {
@@ -294,6 +300,7 @@ func TestIncremental_EveryRunWarnsOfPendingDeadLetters(t *testing.T) {
 }
 
 func TestIncremental_EveryRunWarnsOfUnreadableRecords(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for _, verb := range []string{"run", "submit --wait"} {
 		t.Run(verb, func(t *testing.T) {
@@ -337,6 +344,7 @@ func TestIncrementalItems_LaterStepFailureLastsUntilRetry(t *testing.T) {
 
 // A job that has stopped keeps its finished calls, whatever happens to the files that it has not finished.
 func TestIncrementalItems_StoppedJobKeepsFinishedInvocations(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, verb := range []string{"run", "submit --wait"} {
 		t.Run(verb, func(t *testing.T) {
 			w := newWorkspace(t, loggingProgramFiles)

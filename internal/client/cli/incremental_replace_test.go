@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // readFilesBelow returns the content of each file below a folder, by its path.
@@ -39,6 +40,7 @@ func (w *workspace) wantOutputNumbers(want string) {
 const writeCSVShellFunction = `csv() { f=in/$1.csv; shift; printf '%s\n' n "$@" >$f; }; `
 
 func TestIncrementalReplace_UpdatesPartitionedFolder(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newInProcessWorkspace(t, map[string]string{"in/a.csv": "day,n\n1,1\n"})
 	const run = "run --incremental 'FROM input' in -o 'lake/*.parquet' --partition-by day"
@@ -57,6 +59,7 @@ func TestIncrementalReplace_UpdatesPartitionedFolder(t *testing.T) {
 
 // The first run reads a and b, and the second reads c. Each step is a change, and the rows after the next run.
 func TestIncrementalReplace_MatchesOneRunOverAllInput(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for name, steps := range map[string][][2]string{
 		"again and again":     {{"csv a 7", "2 3 7"}, {"csv b 88", "3 7 88"}, {"csv c 9 9", "7 88 9 9"}},
@@ -82,6 +85,7 @@ func TestIncrementalReplace_MatchesOneRunOverAllInput(t *testing.T) {
 }
 
 func TestIncrementalReplace_IsRejectedUnlessExact(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const rows = "'FROM input' -o out/"
 	for _, c := range []struct{ job, second, correction, reason string }{

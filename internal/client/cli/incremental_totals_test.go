@@ -17,6 +17,7 @@ import (
 var salesCSVByRun = []string{"shop,n\na,10\nb,1\n", "shop,n\na,5\nb,1\nc,2\n", "shop,n\nc,2.5\na,5\n"}
 
 func TestIncrementalTotals_MatchQueryOverAllInput(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	t.Parallel()
 	for _, stages := range [][]string{
@@ -41,6 +42,7 @@ func TestIncrementalTotals_MatchQueryOverAllInput(t *testing.T) {
 }
 
 func TestIncrementalTotals_AccumulateOnCluster(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, map[string]string{
 		"in/0.csv": "", "job.yaml": "source: {files: [in]}\nstages: [{sql: SELECT DISTINCT * FROM input}, {sql: SELECT sum(n) n FROM input}]",
@@ -53,6 +55,7 @@ func TestIncrementalTotals_AccumulateOnCluster(t *testing.T) {
 }
 
 func TestIncrementalTotals_ArePrintedInFullOrReplaceFile(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"in/0.csv": ""})
 	const run = "run --incremental 'SELECT sum(n) n FROM input' in --key "
@@ -69,6 +72,7 @@ func TestIncrementalTotals_ArePrintedInFullOrReplaceFile(t *testing.T) {
 }
 
 func TestIncrementalTotals_RejectIncompatibleQueryChange(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	t.Parallel()
 	const hours = "'SELECT max(hour(to_timestamp(n))) n FROM input' --time-zone "
@@ -90,6 +94,7 @@ func TestIncrementalTotals_RejectIncompatibleQueryChange(t *testing.T) {
 }
 
 func TestIncremental_RejectsStagesThatCombineRuns(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	t.Parallel()
 	for stages, kind := range map[string]*note.Kind{
@@ -126,6 +131,7 @@ func TestIncrementalTotals_AreRejectedForWebhook(t *testing.T) {
 // The job's program fails on the line "2" until it is fixed. In some cases the program runs before the stage that
 // aggregates, and in one case it runs after a DISTINCT.
 func TestIncrementalTotals_RetryAddsToCurrentState(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	t.Parallel()
 	const program = "{command: 'sh check.sh {}', command_options: {each_line: true, output_format: lines}}"
@@ -154,7 +160,7 @@ func TestIncrementalTotals_RetryAddsToCurrentState(t *testing.T) {
 }
 
 func TestIncrementalTotals_AreUpsertedByKey(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	server, err := testservers.StartPostgres()
 	if errors.Is(err, testservers.ErrNotInstalled) {

@@ -3,11 +3,14 @@ package cli
 import (
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 const emptyTextMessage = "has no values in the output and is stored as text"
 
 func TestEmptyColumns_RefuseLaterNumbers(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const nested, nestedNumbers = `{"id":1,"tags":[],"u":{"age":null,"name":"a"}}`, `{"id":2,"u":{"age":9}}` + "\n" + `{"id":3,"u":{"age":10}}`
 	for _, c := range []struct{ format, extension, empty, later, query, path, value, want string }{

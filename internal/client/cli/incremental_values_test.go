@@ -31,6 +31,7 @@ func (w *workspace) wantSortedOutputLines(want string) {
 }
 
 func TestIncrementalValues_RunOnlyNewOnes(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, verb := range []string{"run", "submit --wait"} {
 		t.Run(verb, func(t *testing.T) {
 			w := newWorkspace(t, echoProgramFiles)
@@ -106,6 +107,7 @@ func TestIncrementalValues_ContinuedJobSkipsRemovedValue(t *testing.T) {
 }
 
 func TestIncrementalValues_AreIdentifiedByUsedColumns(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{
 		"a.csv": "url,n\na,1\n", "b.csv": "n,more,url\n7,x,a\n8,y,b\n",
@@ -128,6 +130,7 @@ func TestIncrementalValues_AreIdentifiedByUsedColumns(t *testing.T) {
 }
 
 func TestIncrementalValues_UpdateTotals(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, echoProgramFiles)
 	w.writeFile("j.yaml", "source: {files: [u.txt]}\nstages: [{command: 'sh ./v.sh {}', command_options: {each_line: true, output_format: lines}}, {sql: 'SELECT count(*) n FROM input'}]")

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func gzipped(text string) string {
@@ -97,6 +99,7 @@ func TestUnifiedSchema_NeverRoundsBigint(t *testing.T) {
 }
 
 func TestUnifiedSchema_NeverRoundsHugeintOrDecimal(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for _, c := range []struct{ first, second, want, says string }{
 		{first: "9007199254740993::HUGEINT", second: "0.5::DOUBLE", says: "9007199254740993"},
@@ -170,6 +173,7 @@ func TestPipes_WorkAsInputAndTables(t *testing.T) {
 }
 
 func TestSubmit_UploadsPipesAndTables(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, nil).startCluster()
 	c.startWorker("w")

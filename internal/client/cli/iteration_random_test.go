@@ -26,7 +26,7 @@ var iterationQueryTemplates = []string{
 
 // An iteration with exchanges gives the same result as a single query that spells out all rounds.
 func TestIteration_RandomJobsMatchUnrolledQuery(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for seed := range *iterationSeedCountFlag {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

@@ -11,9 +11,11 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestBookmarks_CanBeListedAndRemoved(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, start := range []string{"run --keep 0", "submit --wait", "submit --wait --upload"} {
 		t.Run(start, func(t *testing.T) {
 			c := newWorkspace(t, map[string]string{"in/1.txt": "a\n"}).startCluster()
@@ -50,6 +52,7 @@ func TestIncremental_DropsUnfinishedJobAfterInputIsFixed(t *testing.T) {
 }
 
 func TestIncremental_RetryFindsRotatedFile(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, start := range []string{"run", "submit --wait"} {
 		t.Run(start, func(t *testing.T) {
 			c := newWorkspace(t, map[string]string{"s.sh": `grep -vx 2`, "in/a.log": "1\n2\n3\n"}).startCluster()
@@ -126,6 +129,7 @@ func TestIncrementalFile_GrowsAndDetectsOutsideChanges(t *testing.T) {
 }
 
 func TestIncrementalFile_PathIdentifiesBookmark(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, start := range []string{"run", "submit --wait"} {
 		t.Run(start, func(t *testing.T) {
 			c := newWorkspace(t, map[string]string{"in/1.txt": "a\n", "out/old.txt": "old\n"}).startCluster()
@@ -172,6 +176,7 @@ func TestIncrementalFile_ErrorsExplainCause(t *testing.T) {
 }
 
 func TestIncrementalFile_RetryAppendsAfterLaterRuns(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, start := range []string{"run", "submit --wait"} {
 		t.Run(start, func(t *testing.T) {
 			c := newWorkspace(t, map[string]string{"in/1.txt": "a\n", "in/2.txt": "b\n", "s.sh": "grep a"}).startCluster()

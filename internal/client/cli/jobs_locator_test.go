@@ -38,7 +38,7 @@ func (w *workspace) listJobIDs(args ...string) (ids []string) {
 }
 
 func TestRetry_RepeatsOnlyFailedDownloads(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	const downloads = 600
 	// The script stands in for curl, which takes ten times as long to start. It logs each request.
 	const get = `echo $1 >>requests
@@ -62,6 +62,7 @@ echo $1`
 }
 
 func TestJobLocator_FindsLocalRunForEveryCommand(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, store := range []string{"", " --store kept"} {
 		t.Run(store, func(t *testing.T) {
 			w := newWorkspace(t, map[string]string{"a.txt": "a\nb\n", "s.sh": `echo "saw $1" >&2; [ $1 = a ] && echo $1`})
@@ -104,6 +105,7 @@ func TestJobLocator_FindsLocalRunForEveryCommand(t *testing.T) {
 }
 
 func TestList_ShowsLocalAndClusterJobs(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, map[string]string{"a.txt": "a\n"}).startCluster()
 	c.extraEnv = c.clientCommand().Env
 	c.makeFIFO("started")
@@ -190,6 +192,7 @@ func TestWatch_DetectsKilledLocalRun(t *testing.T) {
 
 // A later, complete job doesn't hide an incomplete one from a bare retry.
 func TestRetry_WithoutIDNamesEarlierIncompleteJob(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, verb := range []string{"run", "submit --wait"} {
 		t.Run(verb, func(t *testing.T) {
 			c := startDefaultCluster(t, map[string]string{"a.txt": "a\nb\n", "s.sh": `test $1 = a -o -n "$OK"`})
@@ -210,6 +213,7 @@ func TestRetry_WithoutIDNamesEarlierIncompleteJob(t *testing.T) {
 
 // Jobs that differ only in --env are the same job. The refusal says so, whether an ID or a key asks for the retry.
 func TestRetry_StaleErrorExplainsEnvVersusParam(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, verb := range []string{"run", "submit --wait"} {
 		t.Run(verb, func(t *testing.T) {
 			c := startDefaultCluster(t, map[string]string{"a.txt": "a\nb\n", "s.sh": `test $1$DAY != bmon && echo $1 $DAY`})

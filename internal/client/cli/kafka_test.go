@@ -34,6 +34,7 @@ type kafkaWorkspace struct {
 
 // This test uses a real Kafka broker when the full test suite runs, and a fake one otherwise.
 func TestKafka_TopicsWorkInJobsAndStreams(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	t.Parallel()
 	broker, compact := startKafkaBroker(t)

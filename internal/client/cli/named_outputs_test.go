@@ -8,6 +8,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // wantFileTree checks all files below a folder, except _SUCCESS files. It describes each file as NAME=CONTENT, with
@@ -188,6 +190,7 @@ func TestOutPlaceholder_FeedsNextQuery(t *testing.T) {
 
 // The program stands for any writer that changes a joined folder while the job runs.
 func TestQueryTables_ReadOnlyFilesListedAtPlanning(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for _, extension := range []string{"csv", "parquet"} {
 		for _, c := range []struct {

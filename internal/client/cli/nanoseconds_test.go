@@ -3,9 +3,12 @@ package cli
 import (
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestNanoseconds_SurviveCopyAfterSample(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for _, c := range []struct{ name, header, record, time string }{
 		{"zoned.csv", "note,t\n", "NOTE,TIME\n", "2026-03-01T08:00:00?Z"},

@@ -382,6 +382,7 @@ func (w *workspace) runWithOutputHooks(cmd *exec.Cmd, onStart, onFirstOutput fun
 }
 
 func TestNotes_OnClusterHaveWorkingRemedies(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, noteCaseFiles).startCluster()
 	c.startWorker("w")

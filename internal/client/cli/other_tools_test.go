@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // runPythonScript writes files with pandas and pyarrow.
@@ -20,6 +21,7 @@ func (w *workspace) runPythonScript(script string) {
 }
 
 func TestPandas_RangeIndexBecomesColumn(t *testing.T) {
+	longtest.SkipCostly(t)
 	w := newPythonWorkspace(t, nil, "pandas", "pyarrow")
 	w.runPythonScript(`
 def ranged(start, stop, step):
@@ -52,6 +54,7 @@ pandas.DataFrame({"v": [1]}).to_parquet("plain.parquet")`)
 }
 
 func TestPandas_LostRangeIndexFailsOnlyJobsThatReadIt(t *testing.T) {
+	longtest.SkipCostly(t)
 	w := newPythonWorkspace(t, fileContents{"k.csv": "id,v\n7,1\n"}, "pandas", "pyarrow")
 	w.runPythonScript(`
 frame = pandas.DataFrame({"v": [1, 2, 3], "g": [0, 0, 1]}, index=pandas.RangeIndex(101, 104, name="id"))
@@ -86,6 +89,7 @@ import os; os._exit(0)`)
 }
 
 func TestSpark_LegacyCalendarGivesRightDatesOrFails(t *testing.T) {
+	longtest.SkipCostly(t)
 	w := newPythonWorkspace(t, nil, "pandas", "pyarrow")
 	// The numbers are those that Spark stores for 0001-01-01, 1000-03-01, 1582-10-04, 1582-10-15 and 2020-01-01.
 	w.runPythonScript(`
@@ -164,6 +168,7 @@ func TestSpark_ReadsOnlyCommittedFilesOfStream(t *testing.T) {
 }
 
 func TestIceberg_StaleVersionHintFails(t *testing.T) {
+	longtest.SkipCostly(t)
 	w := newPythonWorkspace(t, nil, "pandas", "pyarrow")
 	table, _ := filepath.Abs("../../engine/connectors/lakehouse/iceberg/testdata/positions")
 	w.runPythonScript(fmt.Sprintf(`
@@ -185,6 +190,7 @@ open("../../snapshot", "w").write(str(m["current-snapshot-id"]))`, table))
 }
 
 func TestUnifiedSchemas_NeverRoundNestedIntegers(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for _, c := range []struct{ first, second, want string }{
 		{"[9007199254740993]", "[0.5::DOUBLE]", ""},

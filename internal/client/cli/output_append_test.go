@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // appendCase is a job that adds to the folder "o". The folder's existing content comes from files, from DuckDB, or
@@ -158,6 +159,7 @@ func (c appendCase) runAndCheck(w *workspace, output string, fetch func() string
 }
 
 func TestAppend_MatchesExistingFolderOrIsRejected(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for name, c := range appendCases {
 		t.Run(name, func(t *testing.T) {
@@ -204,6 +206,7 @@ func TestAppend_DetectsFolderChangeBeforeCommit(t *testing.T) {
 }
 
 func TestAdvice_ForNonEmptyFolderMatchesJob(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, fileContents{"o/k=1/a.csv": "v\n1\n", "o/k=2/a.csv": "v\n2\n", "in/a.csv": "v\n1\n"})
 	follow := func(args, flags []string, files, want string) {
@@ -227,6 +230,7 @@ func TestAdvice_ForNonEmptyFolderMatchesJob(t *testing.T) {
 }
 
 func TestAdvice_OnOutputOptionsWorks(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, nil)
 	const copies = `"COPY (SELECT 1 k, 1 v) TO 'o' (FORMAT parquet, PARTITION_BY k)"`

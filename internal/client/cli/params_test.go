@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/worker"
 )
 
@@ -26,6 +27,7 @@ func emitDayParam(_ context.Context, batch *worker.Input[string], emit func(stri
 }
 
 func TestParams_AreSubstitutedAndValidated(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newInProcessWorkspace(t, map[string]string{
 		"in/mon.csv": "n\n1\n2\n", "q.sql": "SELECT 1,\n  $day AS d\n",
@@ -81,6 +83,7 @@ func (w *workspace) readSortedRows(folder string) string {
 }
 
 func TestParams_OtherValueDoesNotInvalidateRetry(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"p.csv": "id\n1\n2\n", "f.py": dayParamPythonModule})
 	for _, day := range []string{"mon", "tue"} {
@@ -97,6 +100,7 @@ func TestParams_OtherValueDoesNotInvalidateRetry(t *testing.T) {
 }
 
 func TestParams_ChangeCountsAsChangedQuery(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for name, step := range map[string]string{
 		"query":   "--sql 'SELECT $day AS day FROM input'",
@@ -138,6 +142,7 @@ func TestParams_WorkInStream(t *testing.T) {
 }
 
 func TestParams_WorkOnCluster(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, map[string]string{"in/mon.csv": "n\n1\n"}).startCluster()
 	c.startServer("worker", "--join", c.coordinator.startupInfo["gossip"], "--data-root", c.dir, "--temp-dir", c.tempDir, "--sandbox", "auto",

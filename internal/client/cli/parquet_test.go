@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // queryDuckDB runs statements in plain DuckDB, and returns the last one's rows. DIR stands for the working folder.
@@ -76,6 +77,7 @@ func TestHivePartitioning_ColumnsKeepTheirTypes(t *testing.T) {
 
 // Workers encode the row groups of a single file, so the client gets little more than the file's bytes.
 func TestParquet_WorkersEncodeRowGroupsOfSingleFile(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, nil).startCluster()
 	c.startWorker("w1")

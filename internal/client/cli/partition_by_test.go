@@ -73,7 +73,7 @@ var escapedPartitionValues = [][2]string{
 }
 
 func TestPartitionBy_EscapedValuesRoundTrip(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	var values, folders []string
 	for _, odd := range escapedPartitionValues {
@@ -151,7 +151,7 @@ func TestPartitionBy_InvalidColumnsWriteNothing(t *testing.T) {
 
 // The partitions have long names, so that the list of a batch's files is too large to fit in the batch's outcome.
 func TestPartitionBy_RetryRewritesAllPartitions(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := startClusterWithTwoBadLines(t)
 	c.writePrivateFile("job.yaml", "source: {files: [a.txt]}\nbatch: {batches: 1}\nlimits: {max_bad: 9}\nretries: 0\nsink: {files: {folder: out, partition_by: [k]}}\nstages:\n"+

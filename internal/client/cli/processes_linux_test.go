@@ -46,7 +46,7 @@ func TestShell_RunsExportedBashFunctions(t *testing.T) {
 
 // Each program signals itself and its worker, but only in its first invocation.
 func TestSignal_ToWorkerAndProgramCountsAsLostWorker(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	const once = "if ! mkdir \"${0%/*}/ran\" 2>&-; then echo ok; exit; fi; "
 	const afterExit = "setsid sh -c \"while kill -0 $$; do :; done; kill $PPID\" >&- 2>&- & until kill -0 -$! 2>&-; do :; done; "
 	const killGuard = `kill $(grep -ls "MILLRACE_INVOCATION=${MILLRACE_INVOCATION%.*}[.]" /proc/[0-9]*/cmdline | cut -d/ -f3); `
@@ -122,7 +122,7 @@ func (s *interactiveShell) typeAndAwait(keys string, texts ...string) {
 }
 
 func TestTerminal_SupportsJobControl(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	k := newWorkspace(t, map[string]string{"job": `echo $$ >pid; printf '1%%\r2%%'; read x <go; echo; echo end`}).startInteractiveShell()
 	k.makeFIFO("go")
 	const run = "$MR run --retries 0 --command 'sh job' ::: a"

@@ -55,7 +55,7 @@ const salesByCountryQuery = `SELECT name, year, sum(o.n) AS total FROM 'orders/*
 	JOIN read_csv('lands/*') l USING (country) WHERE year > 2020 GROUP BY ALL ORDER BY ALL`
 
 func TestQueryTables_ReadFilesNamedInSQL(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	w, answer := newShopWorkspace(t)
 	for _, c := range []struct {
 		query, duckdb string

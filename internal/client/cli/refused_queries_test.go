@@ -6,10 +6,12 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // A query is refused before any batch runs if it is invalid, or if it accesses anything other than its input.
 func TestSQL_RejectsInvalidOrUnsafeQueryBeforeAnyBatch(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for query, said := range map[string][]string{
 		"SELEC * FROM input":                       {`syntax error at or near "SELEC"`, "LINE 1: SELEC * FROM input", "^"},

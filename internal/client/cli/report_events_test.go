@@ -57,7 +57,7 @@ func eventProgramOutput(e *pb.Event) string    { return e.GetProgramOutput().Get
 func eventDeadLetterRecord(e *pb.Event) string { return e.GetDeadLetter().GetRecord() }
 
 func TestEvents_ReportProgressOutputAndDeadLetters(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n"}).startCluster()
 	c.startWorker("w1")
 	job := []string{"--retries", "0", "--max-bad", "1", "--shell", "--command", `read x; echo "saw $x" >&2; [ $x = good ] && echo $x`, "?.txt"}

@@ -6,12 +6,15 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 var reportItemRowPattern = regexp.MustCompile(`<td><span class="state (\w+)">.*?<b>\D*(\d+).*?<td class="n">([^<]*)`)
 
 // The job's code logs each of its calls. The attempts in the report must match that log.
 func TestHTMLReport_ListsItemsWithAttempts(t *testing.T) {
+	longtest.SkipCostly(t)
 	t.Parallel()
 	const script = `read n; echo $n >>calls; case $n in 500|501) exit 3;; 507) ! mkdir seen;; esac`
 	files := map[string]string{"moody.sh": script, "each.sh": `echo $1 | sh moody.sh`}

@@ -62,7 +62,7 @@ func TestProgramOutput_DeclaredCSVHasOneHeader(t *testing.T) {
 // A job that doesn't store its result makes progress only while the client reads the result. So after a read
 // error, the command must not wait for the job to end.
 func TestResult_StopsWaitingAfterReadError(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, map[string]string{"1.txt": "a\n", "2.txt": "b\n"}).startCluster()
 	c.startWorker("w1")
 	job := []string{"--shell", "--command", "read x; [ $x = a ] || sleep 1000; echo $x", "?.txt"}

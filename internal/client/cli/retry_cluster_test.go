@@ -35,7 +35,7 @@ func (w *workspace) retryWithHigherLimit(advice *pb.Note, limit string) commandR
 }
 
 func TestClusterRetry_RaisesTimeout(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	c := startDefaultCluster(t, fourTextFiles)
 	c.writePrivateFile("s.sh", `cd "$(dirname "$0")"; x=$(echo $(cat)); echo $x >>ran; [ "$x" != 'c d' ] || sleep 4; echo $x`)
 	advice := c.runAndWantNotes(append(c.splitArgs("submit --wait ?.txt -o all.out.txt -j 1 --retries 0 --timeout 3s --command"), c.scriptCommand("s.sh")), note.RetryWithLimit)
@@ -67,7 +67,7 @@ def f(x):
 `
 
 func TestAdvice_NamesLimitToRaise(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)
@@ -95,6 +95,7 @@ const failsOnBArgs = `--upload --each-line --command 'sh ./s.sh {}' a.txt`
 var failsOnBFiles = map[string]string{"a.txt": "a\nb\n", "s.sh": `[ $1 = a ] && echo old $1`}
 
 func TestClusterRetry_SendsOnlyOwnersCode(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := startDefaultCluster(t, failsOnBFiles)
 	c.want(c.runLine("submit --wait -o out.txt "+failsOnBArgs), 1, "")
 	id := c.listJobIDs()[0]
@@ -137,6 +138,7 @@ func TestClusterRetry_KeepsNewerOutputFile(t *testing.T) {
 }
 
 func TestClusterRetry_FetchesResultAfterInterruptedWait(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, failsOnBFiles).startCluster()
 	c.signalOnStderrText(c.newCommand("submit", "--server", c.coordinator.startupInfo["listen"], "--wait", "--command", "cat", "a.txt", "-o", "out.txt"), "waits", syscall.SIGINT)
 	c.startWorker("w1")
@@ -146,6 +148,7 @@ func TestClusterRetry_FetchesResultAfterInterruptedWait(t *testing.T) {
 }
 
 func TestSubmit_WithKeyIsSafeToRepeat(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := startDefaultCluster(t, failsOnBFiles)
 	const toStdout = "submit --wait --key k " + failsOnBArgs
 	const toFile = toStdout + " -o out.txt"

@@ -49,7 +49,7 @@ func (w *workspace) wantConcatenatedValues(output, want string) {
 }
 
 func TestRetryOutput_RepairsItsFolder(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const keyed, incremental, byK = "--store s --key k ", "--incremental --append ", " --partition-by k"
 	for _, c := range []struct{ flags, layout, want string }{
@@ -74,7 +74,7 @@ func TestRetryOutput_RepairsItsFolder(t *testing.T) {
 }
 
 func TestRetryOutput_IsRejectedAfterLaterOverwrite(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const partitions = "--partition-by k --overwrite-partitions"
 	for _, c := range []struct{ flags, broken, later, want string }{

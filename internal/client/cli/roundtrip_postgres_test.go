@@ -35,7 +35,7 @@ var (
 const moveBCAfterDateSQL = `regexp_replace(%s, '^(\S+)(.*) BC$', '\1 (BC)\2')`
 
 func TestRoundTrip_ThroughPostgres(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	r := newRoundTripFixture(t)
 	server, err := testservers.StartPostgres()
 	if errors.Is(err, testservers.ErrNotInstalled) {

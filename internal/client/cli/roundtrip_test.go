@@ -202,6 +202,7 @@ func (r *roundTripFixture) quotedPath(name string) string {
 }
 
 func TestRoundTrip_ThroughParquet(t *testing.T) {
+	longtest.SkipCostly(t)
 	r := newRoundTripFixture(t)
 	r.wantColumnWarnings("parquet", r.runQuery(r.allTypesQuery, "n.csv", "-o", "a.parquet"))
 	r.readBackAndCompare(r.columnsExcept(columnsReadAsText...), false, "a.parquet")
@@ -216,12 +217,14 @@ func TestRoundTrip_ThroughParquet(t *testing.T) {
 }
 
 func TestRoundTrip_ThroughArrow(t *testing.T) {
+	longtest.SkipCostly(t)
 	r := newRoundTripFixture(t)
 	r.wantColumnWarnings("arrow", r.runQuery(r.allTypesQuery, "n.csv", "-o", "a.arrow"))
 	r.readBackAndCompare(r.columnsExcept(columnsReadAsText...), false, "a.arrow")
 }
 
 func TestRoundTrip_ThroughCSV(t *testing.T) {
+	longtest.SkipCostly(t)
 	r := newRoundTripFixture(t)
 	r.wantColumnWarnings("csv", r.runQuery(r.allTypesQuery, "n.csv", "-o", "a.csv"))
 	columns := r.columnsExcept(columnsReadAsText...)
@@ -246,7 +249,7 @@ func TestRoundTrip_ThroughJSON(t *testing.T) {
 
 // Each batch writes its own file, and the workers report the notes.
 func TestRoundTrip_OnCluster(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	r := newRoundTripFixture(t)
 	c := r.startCluster()
 	c.startWorker("w1")
@@ -273,7 +276,7 @@ func TestRoundTrip_OnCluster(t *testing.T) {
 }
 
 func TestRoundTrip_ThroughPartitionFolderNames(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	r := newRoundTripFixture(t)
 	tooLong := r.queryReferenceDB("SELECT name FROM (UNPIVOT (SELECT CAST(COLUMNS(*) AS VARCHAR) FROM original) ON COLUMNS(*)) WHERE strlen(url_encode(value)) > 200")
 	const mostKeys = 10
@@ -305,7 +308,7 @@ func TestRoundTrip_UnrepresentableValuesAreErrors(t *testing.T) {
 // The Python script reads Millrace's files with pyarrow and Polars, and saves the data again without Millrace's
 // type metadata. It also sends Arrow's native types through Millrace.
 func TestRoundTrip_ThroughPython(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	if exec.Command("python3", "-c", "import importlib.util as u; u.find_spec('polars') and u.find_spec('pyarrow') or exit(1)").Run() != nil {
 		t.Skip("SKIPPED: python3 has no pyarrow, or no Polars")
 	}

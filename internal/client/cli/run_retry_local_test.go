@@ -16,6 +16,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func runArgs(args ...string) []string { return append([]string{"run"}, args...) }
@@ -237,6 +238,7 @@ func (w *workspace) wantNoStagingFolders() {
 // If the user edits the code, the remaining batches use the new code. This holds for `millrace retry`, and for
 // repeating the run with the same --key.
 func TestLocalRetry_UsesEditedCode(t *testing.T) {
+	longtest.SkipCostly(t)
 	python := []string{"--python", "f.py:f", "--batch", "1", "--output-format", "lines"}
 	script := []string{"--command", "sh f.sh"}
 	for name, test := range map[string]struct {
@@ -328,6 +330,7 @@ func TestJournal_RemovalDeletesStagedFiles(t *testing.T) {
 // A signal from the terminal reaches the whole pipeline, so the reader of standard output exits too. The run must
 // still be saved for a retry.
 func TestSignal_SavesRunInPipelineForRetry(t *testing.T) {
+	longtest.SkipCostly(t)
 	for _, by := range []os.Signal{syscall.SIGINT, syscall.SIGHUP} {
 		if by == syscall.SIGHUP && signal.Ignored(by) {
 			continue

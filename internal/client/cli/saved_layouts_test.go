@@ -12,6 +12,7 @@ import (
 )
 
 func TestSavedCSV_ReadsLikeCleanFile(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const header, rows = "city,day,price,amount\n", "Graz,01/02/2026,1.5,9\nLinz,01/03/2026,2.5,10\n"
 	first, second, _ := strings.Cut(rows, "\n")
@@ -173,6 +174,7 @@ func randomSavedTable(r *rand.Rand, s savedStyle) (text string, values []string)
 }
 
 func TestSavedCSV_RandomStylesGiveCleanResult(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newInProcessWorkspace(t, nil)
 	const query = "SELECT concat_ws('/', name, round(price * 100)::BIGINT, (qty + 0)::BIGINT) FROM input ORDER BY id"

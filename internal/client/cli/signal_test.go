@@ -65,7 +65,7 @@ func TestSignal_CancelsRun(t *testing.T) {
 
 // A second signal ends the process, even if a function never returns.
 func TestSignal_SecondOneExitsImmediately(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	w := newWorkspace(t, bookFiles)
 	cmd, _, _ := w.startAndAwaitProgram("run", "--function", "forever", "books/a.txt")
 	for _, signal := range []syscall.Signal{syscall.SIGINT, syscall.SIGTERM} {

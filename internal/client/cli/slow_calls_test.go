@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // rendezvousPythonModule is Python code for testing concurrent calls. The calls for the records r and w open the two
@@ -43,6 +45,7 @@ func TestFunctionCalls_SlowCallDoesNotBlockOthers(t *testing.T) {
 }
 
 func TestFunctionCalls_OthersRunDuringBackoff(t *testing.T) {
+	longtest.SkipCostly(t)
 	w := newWorkspace(t, map[string]string{"f.py": rendezvousPythonModule, "f.sh": "printf $1 >>calls; test $1 != a\n"})
 	for _, step := range []string{"--python f.py:flaky", "--command 'sh f.sh'"} {
 		w.writeFile("calls", "")

@@ -7,6 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -39,6 +40,7 @@ func queryJob(src *pb.Source, query string) *pb.JobSpec {
 }
 
 func TestUploads_NoEntryOfSourceIsIgnored(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, fileContents{
 		"mine.txt": "a\nb\nc\n", "data/big.txt": "d\ne\n", "empty/_SUCCESS": "", "also/_SUCCESS": "",
@@ -67,6 +69,7 @@ func TestUploads_NoEntryOfSourceIsIgnored(t *testing.T) {
 }
 
 func TestRecords_EmptyListIsInputWithoutRows(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, fileContents{"t.csv": "k,v\n1,2\n"}).startCluster()
 	c.startWorker("w")
@@ -120,6 +123,7 @@ func TestRecords_EmptySourceDoesNotOverwriteOutput(t *testing.T) {
 }
 
 func TestStartAfter_ReadsInputAsItIsAtStart(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, fileContents{"data/a.txt": "1\n", "data/grows.log": "1\n"}).startCluster()
 	c.startWorker("w", "--slots", "1")

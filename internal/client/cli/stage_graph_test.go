@@ -19,6 +19,7 @@ var stageGraphFiles = map[string]string{
 }
 
 func TestStageGraph_ProducesExpectedResults(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for name, c := range map[string]struct{ job, want string }{
 		"a stage has two readers": {`
@@ -107,7 +108,7 @@ func TestIteration_FailsIfUntilIsUnmetOrAmbiguous(t *testing.T) {
 // In the third round of the iteration, the Python function kills the process, which runs both the coordinator and
 // the worker.
 func TestIteration_ContinuesAfterCrash(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skipf("SKIPPED: %v", err)

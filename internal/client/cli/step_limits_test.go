@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // stepLimitFiles has scripts that succeed or fail depending on the limits of the step that runs them.
@@ -45,6 +46,7 @@ func runLocallyAndOnCluster(t *testing.T, test func(w *workspace, start func(fla
 }
 
 func TestStepLimits_ApplyToEachStepSeparately(t *testing.T) {
+	longtest.SkipCostly(t)
 	runLocallyAndOnCluster(t, func(w *workspace, start func(string) commandResult) {
 		w.want(start("four.txt --each-line -j 1 --command 'sh DIR/alone.sh' --command 'sh DIR/meet.sh' -j 4"), 0, "a\nb\nc\nd\n")
 
@@ -76,6 +78,7 @@ func TestStepLimits_KeepConcurrencyWhenSharingFile(t *testing.T) {
 }
 
 func TestRetry_ChangesLimitsOfOneStep(t *testing.T) {
+	longtest.SkipCostly(t)
 	runLocallyAndOnCluster(t, func(w *workspace, start func(string) commandResult) {
 		w.want(start("one.txt --each-line --command 'sh DIR/tries.sh first 1' --command 'sh DIR/tries.sh second 4' --retries 0 -o out/"), 1, "")
 		w.want(w.runLine("retry --retries 2"), 2, "", "step 2 has its own retries", "--step 2")
@@ -101,6 +104,7 @@ stages: [{command: sh add.sh}, {command: sh add.sh, name: middle}, {command: sh 
 // When a retry plans a job again, it must keep the stages that the finished batches used. This holds even if the
 // retry's new limits would normally lead to different stages.
 func TestRetry_KeepsOriginalStagesDespiteNewLimits(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"in.txt": "a\nb\n", "f.py": "import os\ndef f(line):\n    assert line == 'a' or 'OK' in os.environ\n    return line\n"})
 	const job = "run in.txt --max-bad 1 --retries 0 --columns 'line VARCHAR' --python f.py:f --python f.py:f --env OK=1 "

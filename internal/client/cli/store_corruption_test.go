@@ -134,9 +134,7 @@ func (w *workspace) copyStore(store string) string {
 // After one byte of a stored object is changed, each command gives either the correct result or an error that names
 // the damaged object. The command `store check` names the object too.
 func TestStoreCorruption_FlippedBitNeverChangesResult(t *testing.T) {
-	if !longtest.UsesLargeSizes() {
-		t.Skip("SKIPPED: it starts dozens of clusters; make long runs it")
-	}
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	all := newManyFilesWorkspace(t)
 	all.writeFile("big.txt", numberedLines(30_000))

@@ -9,7 +9,7 @@ import (
 )
 
 func TestStream_RecoversFromBrokenPythonProcess(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)
 	}

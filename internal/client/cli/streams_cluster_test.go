@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/tests/harness"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -126,6 +127,7 @@ func TestSubmitFollow_CancelsJobWhoseInputIsCutShort(t *testing.T) {
 }
 
 func TestSubmitFollow_CancelsJobWhoseResultsAnotherReaderTook(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := startClusterWithBooks(t)
 	p := c.startClient(followStdin()...).exchange("a\n", "a\n")
 	id := c.listJobs()[0].GetId()
@@ -238,6 +240,7 @@ func TestSubmitFollow_FailsIfAnotherCommandEndsItsInput(t *testing.T) {
 }
 
 func TestSubmitFollow_SurvivesKilledLeader(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, nil).startCluster("--store", "store")
 	c.startWorker("w1")
 	standby := c.startServer("coordinator", "--listen", "127.0.0.1:0", "--store", "store", "--join", c.coordinator.startupInfo["gossip"])
@@ -283,6 +286,7 @@ func TestResult_FollowsStreamAndConfirmsIfAskedAndAllowed(t *testing.T) {
 }
 
 func TestSubmitFollow_DamagedInputFailsStream(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, nil).startCluster("--store", "store") // without a worker, so that the input stays in the store
 	client := must.Get(api.Dial(c.coordinator.startupInfo["listen"]))
 	defer client.Close()
@@ -323,6 +327,7 @@ func TestResult_KeepsResultsOfEndedStreamUntilConfirmed(t *testing.T) {
 }
 
 func TestSubmitFollow_CommitsProcessedRecordsBeforeCancelling(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, map[string]string{
 		"job.yaml": "source: {stdin: true}\nfollow: {}\nstages: [{command: cat}]\nsink: {files: {folder: out, every: 10m}}\n",
 	}).startCluster()
@@ -348,6 +353,7 @@ func TestSubmitFollow_CommitsProcessedRecordsBeforeCancelling(t *testing.T) {
 }
 
 func TestSubmitFollow_FailsAtRecordWithEndlessOutput(t *testing.T) {
+	longtest.SkipCostly(t)
 	c := newWorkspace(t, nil).startCluster()
 	c.startWorker("w1", "--max-memory", "256MiB")
 	// The output ends at twice the worker's memory, in case nothing else ends it.

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // followUntilOutput runs a stream until it has printed a text, and returns all that it printed.
@@ -57,6 +58,7 @@ func TestStreamFiles_RotatedWhileStopped(t *testing.T) {
 }
 
 func TestStreamFiles_RotatedWhileWaitingForValues(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	for name, isDeleted := range map[string]bool{"renamed": false, "deleted": true} {
 		t.Run(name, func(t *testing.T) {
@@ -99,6 +101,7 @@ func TestStreamFiles_RotatedWhileWaitingForValues(t *testing.T) {
 }
 
 func TestStreamFiles_ReplacedPartFilesStopStream(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"in/a.txt": "1\n"})
 	w.want(w.runLine("run 'FROM input' in -o mid/"), 0, "")

@@ -36,6 +36,7 @@ func (p *liveClient) finish(input string) commandResult {
 
 // The result of the first record proves that the stream was planned from that record alone.
 func TestStreamGrowth_FirstRecordDecidesNothing(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, nil)
 	for name, c := range map[string]struct{ query, format, first, firstResult, later, want string }{
@@ -74,6 +75,7 @@ func TestStreamGrowth_FirstRecordDecidesNothing(t *testing.T) {
 }
 
 func TestStreamGrowth_GivesRowsOfBatchJob(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, nil)
 	for _, c := range []struct{ format, query, first, later string }{
@@ -171,6 +173,7 @@ func TestStreamGrowth_FunctionReceivesNewFields(t *testing.T) {
 }
 
 func TestStreamGrowth_AppendedInput(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := startClusterWithBooks(t)
 	p := c.startClient("submit", "--follow", "SELECT sum(n) s FROM input", "-").exchange(`{"n":1}`+"\n", "s\n1\n")
@@ -181,7 +184,7 @@ func TestStreamGrowth_AppendedInput(t *testing.T) {
 
 // Each run adds a record that needs other columns, and ends once its result is in the folder.
 func TestStreamGrowth_ContinuesFromBookmark(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	t.Parallel()
 	for _, c := range []struct{ query, format, want string }{
@@ -228,6 +231,7 @@ func TestStreamGrowth_KeepsWrittenIntegersReadable(t *testing.T) {
 }
 
 func TestStreamGrowth_RefusesTypeDependentState(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, nil)
 	const first, later = `{"k":1,"f":0.5,"u":{"a":1,"f":0.5}}`, `{"k":1.5,"f":0.5,"u":{"a":1.5,"f":0.5}}`

@@ -45,6 +45,7 @@ func TestStreamSQL_RejectionSuggestsAlternative(t *testing.T) {
 // Each refusal begins with its own reason. The last field of a case follows the advice, and the stream must run it.
 // A semicolon separates stages.
 func TestStreamSQL_RejectsEachClauseWithOwnReason(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"a.json": twoEventsJSON, "t.csv": "id\n1\n"})
 	const minute, state = "time_bucket(INTERVAL '1 minute', ts)", "--state-by"
@@ -125,7 +126,7 @@ func unusedTableURL(t *testing.T) string {
 const usersJSON = `{"id": 1, "version": 1, "city": "Rome"}` + "\n" + `{"id": 1, "version": 2, "city": "Graz"}` + "\n"
 
 func TestStreamSQL_JoinKeepsOrderForTable(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"cities.csv": "city,land\nGraz,AT\n"})
 	startPostgres(w)
@@ -243,6 +244,7 @@ func TestStreamSQL_GroupsByFarFutureDate(t *testing.T) {
 // Even if a function drops a record, the record's time advances the watermark and can close windows. The exception
 // is a time that the function itself computes.
 func TestStreamSQL_RecordsDroppedByFunctionCloseWindows(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const job = `{source: {stdin: true, format: json}, follow: {idle: 1h}, stages: [%s,
   {sql: "SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, count(*) AS n FROM input GROUP BY ALL"}]}`
@@ -281,6 +283,7 @@ func TestStreamSQL_FilterRunsBeforeTimeIsValidated(t *testing.T) {
 }
 
 func TestStreamSQL_RefusesFilterThatLeavesStaleRows(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const totals = "SELECT id, sum(s) AS total FROM input GROUP BY id"
 	url := unusedTableURL(t)

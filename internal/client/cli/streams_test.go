@@ -3,10 +3,13 @@ package cli
 import (
 	"path/filepath"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // Each case runs as a job and as a stream.
 func TestStream_ReadsAndWritesLikeBatchJob(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{
 		"l/y=2025/a.csv": "v\n1\n", "l/y=2026/a.csv": "v\n2\n", "j/c=a%20b/a.json": `{"v":1}` + "\n", "own/v=7/a.csv": "v,w\n1,2\n",

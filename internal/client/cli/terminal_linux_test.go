@@ -57,7 +57,7 @@ func (w *workspace) runOnTerminal(cmd *exec.Cmd, started func()) string {
 }
 
 func TestTerminal_FiltersEscapesInOtherUsersResult(t *testing.T) {
-	longtest.Skip(t)
+	longtest.SkipCostly(t)
 	const escape, filtered = "a\x1b[2Jb", "a?[2Jb"
 	w := newWorkspace(t, map[string]string{"e.txt": escape + "\n"})
 	w.run("", "admin", "certs", "pki")

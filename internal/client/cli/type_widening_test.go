@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // withLinesAfterSample returns a file's content: the header, 3 MiB of fillerLine, and the given last lines. These last
@@ -28,6 +30,7 @@ func csvWithValuesAfterSample(fillerValue string, last ...string) string {
 const zipCodeRestartNote = `started again: column v has "01220" in a.csv, so it is VARCHAR, not BIGINT; --types 'v VARCHAR' avoids the second run`
 
 func TestWidening_LateValueRestartsJob(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	const extremes = "SELECT min(v) AS lo, max(v) AS hi FROM input"
 	for name, c := range map[string]struct{ text, query, want, wider string }{
@@ -116,6 +119,7 @@ func TestWidening_PreservesJSONValueTypes(t *testing.T) {
 }
 
 func TestWidening_RestartWorksWithEveryInputAndOutput(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	text := csvWithValuesAfterSample("94107", "01220")
 	w := newWorkspace(t, map[string]string{"a.csv": text})
@@ -154,6 +158,7 @@ func TestWidening_RestartWorksWithEveryInputAndOutput(t *testing.T) {
 }
 
 func TestWidening_RestartsJobOnCluster(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	c := newWorkspace(t, map[string]string{"a.csv": csvWithValuesAfterSample("94107", "01220")}).startCluster()
 	c.startWorker("w1")

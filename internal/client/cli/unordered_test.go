@@ -4,11 +4,14 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // The call for the first record blocks until the test has seen the second record's result. So the test passes only
 // if results can arrive out of order.
 func TestUnordered_EmitsResultsAsInvocationsFinish(t *testing.T) {
+	longtest.SkipCostly(t)
 	w := newWorkspace(t, map[string]string{
 		"in.txt": "gate\n/dev/null\n",
 		"run.sh": "cat $1; echo $1\n",

@@ -3,6 +3,8 @@ package cli
 import (
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestSuggestions_OmitDissimilarNames(t *testing.T) {
@@ -25,6 +27,7 @@ func TestRun_AcceptsQueryOrSQLFileAsArgument(t *testing.T) {
 }
 
 func TestSubmit_SuggestsUploadForUnreachableInput(t *testing.T) {
+	longtest.SkipCostly(t)
 	skipWithoutSQL(t)
 	elsewhere := newSerialWorkspace(t, map[string]string{"a.csv": "n\n1\n"}).dir
 	c := newWorkspace(t, map[string]string{"b.csv": "n\n1\n", "q.sql": "SELECT n FROM input"}).startCluster()

@@ -183,6 +183,7 @@ type jsonObject = map[string]any
 // between the minutes from and to.
 func checkFiringAlerts(t *testing.T, from, to int, scrape func(minute int) clusterScrape, want ...string) {
 	t.Helper()
+	longtest.Skip(t)
 	if _, err := exec.LookPath("promtool"); err != nil && os.Getenv("CI") == "" {
 		t.Skip("SKIPPED: promtool is missing; .ci/install installs it")
 	}

@@ -41,9 +41,7 @@ func startCountingBucket(t *testing.T, innerReads *atomic.Int64) string {
 
 // A join and a sort exchange their rows through an S3 bucket, between two workers.
 func TestShuffle_JoinsAndSortsThroughBucket(t *testing.T) {
-	if !longtest.UsesLargeSizes() {
-		t.Skip("SKIPPED: fleets of processes run in make long")
-	}
+	longtest.SkipCostly(t)
 
 	const partitions = 3
 	var innerReads atomic.Int64

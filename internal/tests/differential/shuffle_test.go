@@ -78,9 +78,7 @@ func (f shuffleFixture) checkQuery(query, batch string, slots int) (merges, read
 // A shuffle with 32 times as many slots may read at most twice as many bytes from the store.
 func TestShuffle_BytesReadGrowLittleWithSlots(t *testing.T) {
 	const query = `SELECT bit_xor(hash(id, x, word, n))::VARCHAR AS sum FROM (SELECT *, row_number() OVER (PARTITION BY h ORDER BY id) AS n FROM t)`
-	if !longtest.UsesLargeSizes() {
-		t.Skip("SKIPPED: a million rows run in make long")
-	}
+	longtest.SkipCostly(t)
 
 	trial := newShuffleFixture(t, 42)
 	_, few := trial.checkQuery(query, "", 2)

@@ -99,9 +99,7 @@ func (c *workerKillingCluster) runJobWithKill(ctx context.Context, _ int, file [
 // TestWorkerKills_RandomJobsMatchDuckDB runs some jobs on a cluster of separate processes, and kills workers meanwhile.
 // The results must still be right.
 func TestWorkerKills_RandomJobsMatchDuckDB(t *testing.T) {
-	if !longtest.UsesLargeSizes() {
-		t.Skip("SKIPPED: fleets of processes run in make long")
-	}
+	longtest.SkipCostly(t)
 
 	jobs := cmp.Or(*seedCount, 30)
 	cluster := newWorkerKillingCluster(t, 3)

@@ -32,9 +32,7 @@ type browserTab struct {
 
 // newBrowser starts Chromium, or skips the test.
 func (w *testEnv) newBrowser() *browserTab {
-	if !longtest.UsesLargeSizes() {
-		w.Skip("SKIPPED: the browser runs in make long")
-	}
+	longtest.SkipCostly(w)
 	needTool(w.T, "chromium", "Chromium")
 	axe, err := os.ReadFile(os.ExpandEnv("$HOME/.cache/millrace/tools/axe.min.js"))
 	if err != nil {

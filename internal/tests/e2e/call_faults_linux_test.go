@@ -43,9 +43,7 @@ const (
 // killed and frozen in random order. A frozen process wakes up only after the calls have continued without it.
 func TestCall_RepliesStayExactUnderFaults(t *testing.T) {
 	needPython(t, "grpc, grpc_status")
-	if !longtest.UsesLargeSizes() {
-		t.Skip("SKIPPED: clusters of processes run in make long")
-	}
+	longtest.SkipCostly(t)
 	t.Logf("the seed is -strikes=%d", *faultSeed)
 	w := newParallelEnv(t, map[string]string{"code/digests.py": string(must.Get(os.ReadFile("testdata/calls/digests.py")))})
 	w.extraEnv = []string{"MILLRACE_PROGRAM=" + millraceBinary, "PYTHONDONTWRITEBYTECODE=1"}

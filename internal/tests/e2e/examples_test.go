@@ -118,9 +118,7 @@ func TestExample_BillionRowsMatchesSamples(t *testing.T) {
 }
 
 func TestExample_ClassicWaitsAndPrintsAllRecords(t *testing.T) {
-	if !longtest.UsesLargeSizes() {
-		t.Skip("takes its ten seconds")
-	}
+	longtest.SkipCostly(t)
 	w := newRepoRootEnv(t)
 	var want strings.Builder
 	for i := range 10_000 {

@@ -39,9 +39,7 @@ type registryEnv struct {
 
 func TestKafka_SchemaRegistryDecodesEvolvingSchemas(t *testing.T) {
 	needSQL(t)
-	if !longtest.UsesLargeSizes() {
-		t.Skip("SKIPPED: it runs in make long")
-	}
+	longtest.SkipCostly(t)
 	if said, err := exec.Command("python3", "-c", "import confluent_kafka, fastavro, grpc_tools").CombinedOutput(); err != nil {
 		t.Skipf("SKIPPED: %v: %s", err, said)
 	}

@@ -35,9 +35,7 @@ type netCluster struct {
 // on its own host. Commands run on the host "client".
 func newTLSNetCluster(w *testEnv, workers ...string) *netCluster {
 	w.Helper()
-	if !longtest.UsesLargeSizes() {
-		w.Skip("SKIPPED: clusters of processes run in make long")
-	}
+	longtest.SkipCostly(w)
 	s := &netCluster{
 		cluster: &cluster{testEnv: w, members: map[string]*process{}}, net: newNetwork(w),
 		addresses: map[string]string{}, argsByHost: map[string][]string{}, processesByHost: map[string][]*process{},

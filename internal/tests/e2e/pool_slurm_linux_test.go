@@ -25,9 +25,7 @@ type slurmCluster struct {
 
 // newSlurmCluster starts Slurm, which ends with the test.
 func newSlurmCluster(t *testing.T) *slurmCluster {
-	if !longtest.UsesLargeSizes() {
-		t.Skip("SKIPPED: Slurm runs in make long")
-	}
+	longtest.SkipCostly(t)
 	for _, tool := range []string{"slurmctld", "slurmd", "munged", "ip"} {
 		needTool(t, tool, "Debian's slurm-wlm, munge and iproute2")
 	}

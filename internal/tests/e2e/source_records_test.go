@@ -82,9 +82,7 @@ func TestSource_BadRecordFailsJobOrIsDeadLettered(t *testing.T) {
 // A value of another type appears long after the sampled rows.
 func TestSource_LateTypeMismatchNamesItsLine(t *testing.T) {
 	needSQL(t)
-	if !longtest.UsesLargeSizes() {
-		t.Skip("long")
-	}
+	longtest.SkipCostly(t)
 	w := newParallelEnv(t, nil)
 	const row = 5_000_000
 	text := "k,v\n" + strings.Repeat("x,1\n", row-1)

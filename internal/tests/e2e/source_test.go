@@ -319,9 +319,7 @@ func TestSource_ManyTinyFilesUseBoundedMemory(t *testing.T) {
 
 // A large sparse file is processed without being held in memory.
 func TestSource_LargeFileUsesBoundedMemory(t *testing.T) {
-	if !longtest.UsesLargeSizes() {
-		t.Skip("long")
-	}
+	longtest.SkipCostly(t)
 	w := newParallelEnv(t, nil)
 	line := strings.Repeat("\x00", 1<<20-1) + "\n"
 	file, err := os.Create(w.path("large.bin"))

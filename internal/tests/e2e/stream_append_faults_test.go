@@ -51,9 +51,7 @@ const appendedFunctionJob = "{source: {stdin: true}, follow: {}, stages: [{funct
 // frozen once, in random order. A frozen process wakes up only after its successor has made progress.
 func TestStream_AppendsArriveExactlyOnceUnderFaults(t *testing.T) {
 	needSQL(t)
-	if !longtest.UsesLargeSizes() {
-		t.Skip("SKIPPED: clusters of processes run in make long")
-	}
+	longtest.SkipCostly(t)
 	for i, c := range []struct {
 		name, job string
 		onBucket  bool

@@ -19,8 +19,17 @@ func Skip(t testing.TB) {
 	}
 }
 
+// SkipCostly is like Skip, but also skips the test with -short. It marks a long test that finds too few faults for its
+// time to run on every change.
+func SkipCostly(t testing.TB) {
+	t.Helper()
+	if !UsesLargeSizes() {
+		t.Skip("SKIPPED: a costly test; set LONG_TESTS=1 and omit -short to run it")
+	}
+}
+
 // UsesLargeSizes reports whether tests should use their large sizes. It is false with -short, which CI and the race
-// detector use. The most expensive long tests are skipped altogether unless UsesLargeSizes is true.
+// detector use.
 func UsesLargeSizes() bool { return Enabled() && !testing.Short() }
 
 // Size returns the large size if UsesLargeSizes is true, and otherwise the small one.

@@ -163,9 +163,7 @@ type countingWriter struct{ n int64 }
 func (d *countingWriter) Write(p []byte) (int, error) { d.n += int64(len(p)); return len(p), nil }
 
 func TestStdout_StreamsOneGigabyte(t *testing.T) {
-	if !longtest.UsesLargeSizes() {
-		t.Skip("a gigabyte takes a second")
-	}
+	longtest.SkipCostly(t)
 	var out struct {
 		recordingOutput
 		countingWriter

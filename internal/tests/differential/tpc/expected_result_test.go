@@ -14,6 +14,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // This file decides whether a query's result is correct when several results are. For example, if the keys are 1, 2, 2
@@ -174,6 +175,7 @@ func (e *expectedResult) checkRows(got []row) error {
 }
 
 func TestExpectedResult_AcceptsOnlyValidTieOrders(t *testing.T) {
+	longtest.Skip(t)
 	const from = "SELECT v FROM (VALUES (1, 'c'), (2, 'a'), (2, 'b'), (2, 'd'), (3, NULL)) t(k, v)"
 	db := openDuckDB(t)
 	for _, c := range []struct {

@@ -5,8 +5,8 @@ package e2e
 // A fixture is a folder of files that a released binary wrote, from which every later version must continue. Each has
 // two tests, which stand next to each other:
 //
-//   - TestRecord_X begins with newRecordingEnv, and leaves the files behind. Only scripts/record-fixtures runs it, once
-//     for each release.
+//   - TestRecord_X begins with newRecordingEnv, and leaves the files behind. Only scripts/record-fixtures runs it, at
+//     most once for each release. X is the fixture's name without hyphens, so TestRecord_FailedRun records failed-run.
 //   - TestUpgrade_X calls forEachRelease, continues from the files, and checks the final result.
 //
 // The two share their jobs' definitions, which therefore must not change once they are recorded. Add a fixture instead.

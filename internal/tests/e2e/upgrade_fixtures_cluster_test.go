@@ -109,33 +109,42 @@ func TestRecord_Log(t *testing.T) {
 
 func TestRecord_Snapshot(t *testing.T) {
 	c, secondTermStart := newRecordingEnv(t, "snapshot").recordJobs()
+	c.crashAfterSnapshot(secondTermStart)
+}
 
-	// Fill the log until the coordinator saves a snapshot.
+// crashAfterSnapshot makes the coordinator save its first snapshot, and kills the cluster. It then deletes the entries
+// that the snapshot covers, as the coordinator would after its next snapshot. The first entry of a term is always kept,
+// so termStarts must name those of all terms after the first.
+func (c *cluster) crashAfterSnapshot(termStarts ...string) {
 	client := c.dialAPI()
+	ctx := c.Context()
 	filler := &pb.JobSpec{
 		Source: &pb.Source{Records: []string{strings.Repeat("x", 16_000)}},
 		Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
 	}
 	findSnapshots := func() []string { return must.Get(filepath.Glob(c.path("store/log/snapshot-*"))) }
 	if len(findSnapshots()) > 0 {
-		t.Fatal("a snapshot was saved before all jobs were recorded")
+		c.Fatal("a snapshot was saved before all jobs were recorded")
 	}
 	for len(findSnapshots()) == 0 {
-		job, err := client.Submit(t.Context(), filler, "")
-		must.OK(t, err)
-		_, _ = client.Cancel(t.Context(), job.GetId(), "") // the job may have ended
-		c.eventually("the job is removed", func() bool { return client.Remove(t.Context(), job.GetId()) == nil })
+		job, err := client.Submit(ctx, filler, "")
+		must.OK(c, err)
+		_, _ = client.Cancel(ctx, job.GetId(), "") // the job may have ended
+		c.eventually("the job is removed", func() bool { return client.Remove(ctx, job.GetId()) == nil })
 	}
 	c.crash()
 
-	// Delete the entries that the snapshot covers, as the coordinator would after its next snapshot. It always keeps
-	// the first entry of a term.
 	lastCovered := strings.Split(filepath.Base(findSnapshots()[0]), "-")[1]
 	for _, entry := range c.listFolder("store/log")[1:] {
-		if entry <= lastCovered && entry != secondTermStart {
+		if entry <= lastCovered && !slices.Contains(termStarts, entry) {
 			c.remove("store/log/" + entry)
 		}
 	}
+}
+
+// nextLogEntry returns the name of the entry with which the next coordinator will begin its term.
+func (c *cluster) nextLogEntry() string {
+	return fmt.Sprintf("%016x", len(c.listFolder("store/log"))+1)
 }
 
 // recordJobs starts a cluster, and leaves a ban and jobs in various states in its store. The ban needs certificates, so a
@@ -146,7 +155,7 @@ func (w *testEnv) recordJobs() (_ *cluster, secondTermStart string) {
 	c.runOK("admin", "ban", "--pki", "pki", "retired-host")
 	c.crash()
 	c.remove("pki")
-	secondTermStart = fmt.Sprintf("%016x", len(c.listFolder("store/log"))+1)
+	secondTermStart = c.nextLogEntry()
 
 	c = w.newRecordedCluster("--insecure", "--lease", "3s")
 	c.startReleaseWorker("old")

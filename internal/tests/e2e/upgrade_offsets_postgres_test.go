@@ -79,8 +79,34 @@ func TestUpgrade_ResumesPostgresJobs(t *testing.T) {
 	})
 }
 
+// An incremental job has found that its table was restored from a backup, so that its serial column has fallen.
+func TestRecord_FallenCursor(t *testing.T) {
+	d := startFixtureDatabase(newRecordingEnv(t, "fallen-cursor"))
+	d.query(userTablesSQL)
+	d.appendNewRows()
+	d.query("DELETE FROM numbers WHERE n = 2; SELECT setval('numbers_n', 1)")
+	d.wantFailure(d.run(appendNumbersArgs...), "only smaller values")
+	d.saveDump()
+}
+
+// The new rows have passed the old position, so only the bookmark shows that the job would miss one of them.
+func TestUpgrade_RemembersFallenCursor(t *testing.T) {
+	needSQL(t)
+	longtest.Skip(t)
+	forEachRelease(t, "fallen-cursor", func(w *testEnv) {
+		d := startFixtureDatabase(w)
+		d.query(w.read("dump.sql"))
+		d.query("INSERT INTO numbers VALUES (DEFAULT), (DEFAULT)")
+		w.wantFailure(w.run(appendNumbersArgs...), "only smaller values")
+		w.runOK(append(appendNumbersArgs, "--if-changed", "keep")...)
+		w.wantNumbers("appended", d.readNumbers("appended"), []int{1, 2, 2, 3})
+	})
+}
+
 // fixtureTableURL lacks a table's name at its end. The port comes from PGPORT, so that it is no part of a job's identity.
 const fixtureTableURL = "postgres://postgres@127.0.0.1/postgres?sslmode=disable&table="
+
+var appendNumbersArgs = bookmarkedRunArgs("--incremental", "--sql", "FROM input", fixtureTableURL+"numbers", "-o", fixtureTableURL+"appended")
 
 var keyedLoadArgs = []string{
 	"run", "--store", "store", "--keep", "3650d", "--key", "load", "--time-zone", "UTC", "FROM range(1, 4) AS t(n)", "--append", "-o", fixtureTableURL + "loaded",
@@ -123,7 +149,7 @@ func (d fixtureDatabase) streamWideTopic(b *fixtureBroker, first, last int, stop
 func (d fixtureDatabase) appendNewRows() {
 	d.Helper()
 	d.query("INSERT INTO numbers VALUES (DEFAULT), (DEFAULT)")
-	d.wantSuccess(d.run(bookmarkedRunArgs("--incremental", "--sql", "FROM input", fixtureTableURL+"numbers", "-o", fixtureTableURL+"appended")...), "")
+	d.wantSuccess(d.run(appendNumbersArgs...), "")
 }
 
 func (d fixtureDatabase) readNumbers(table string) []int {

@@ -1,0 +1,1 @@
+{source: {files: [in], format: lines}, follow: {}, stages: [{function: tagged}], sink: {format: json, files: {folder: stream, every: 1s}}}

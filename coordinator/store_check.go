@@ -204,6 +204,8 @@ func verifyObject(ctx context.Context, s store.Store, object store.Object, list 
 		return err
 	case jobdata.HashFromOverflowName(name) != nil:
 		return overflow.Verify(ctx, s, object)
+	case jobdata.IsStateChanges(name): // its checksum is in the offsets of the stream's output, which the check can't read
+		return nil
 	case list != nil:
 		for _, err := range filelist.NewReader(s).FragmentsFrom(ctx, list, 0) {
 			if err != nil {

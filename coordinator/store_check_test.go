@@ -1,6 +1,10 @@
 package coordinator
 
 import (
+	"bytes"
+	"io/fs"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -57,6 +61,26 @@ func TestCheckStore_FindsLostUploads(t *testing.T) {
 			must.OK(w, w.client.Remove(w.ctx, job.GetId()))
 			w.wantFindings("a removed job")
 		})
+	}
+}
+
+// The releases' stores contain every kind of object, and operators trust a backup only if it passes the check.
+func TestCheckStore_AcceptsStoresOfReleases(t *testing.T) {
+	logs := must.Get(filepath.Glob("../internal/tests/e2e/testdata/releases/*/*/*/log"))
+	if len(logs) == 0 {
+		t.Fatal("no fixture has a store")
+	}
+	for _, log := range logs {
+		files, s := os.DirFS(filepath.Dir(log)), store.NewMemory()
+		must.OK(t, fs.WalkDir(files, ".", func(name string, entry fs.DirEntry, err error) error {
+			if err != nil || entry.IsDir() {
+				return err
+			}
+			return s.Create(t.Context(), name, bytes.NewReader(must.Get(fs.ReadFile(files, name))))
+		}))
+		if report, err := CheckStore(t.Context(), s); err != nil || len(report.Findings) > 0 {
+			t.Errorf("%s: %v, %v", filepath.Dir(log), report.Findings, err)
+		}
 	}
 }
 

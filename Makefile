@@ -83,7 +83,7 @@ long: ## Run the quick and long tests at their large sizes (PKG=packages and RUN
 	LONG_TESTS=1 go test $(PKG) -run '$(value RUN)'
 	$(if $(filter ./...,$(PKG)),$(TEST_SERVICE) -run '$(value RUN)')
 
-# The skipped subjects are the quick tests that take any time. `make test` runs them.
+# `make test` already runs TestDocs and TestEndToEnd, which are the only quick tests here that take any time.
 long-cli: ## Run the long tests of the command line, except the costly ones.
 	LONG_TESTS=1 go test -short -skip '^Test(Docs|EndToEnd)_' ./internal/client/cli
 

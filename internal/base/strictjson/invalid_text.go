@@ -2,8 +2,8 @@
 // UTF-8, and a null that would become zero. Go functions and the Go client share these checks, and decide what a failed
 // check means.
 //
-// The module go-json-experiment/json can refuse invalid UTF-8 and wrong array lengths by itself. However, it takes the
-// standard library's json.Number for a string, and its API is unstable, which would break the programs that link us.
+// The module go-json-experiment/json can refuse invalid UTF-8 and wrong array lengths by itself. However, it treats the
+// standard library's json.Number as a string, and its API is unstable, which would break the programs that link us.
 package strictjson
 
 import (

@@ -32,7 +32,7 @@ and check the copy; deploy/backup-store is a script for this. To restore the
 store, copy the backup to a new location, run millrace admin store restored on
 the copy, and start the coordinators with that copy as their --store.`
 
-const storeCheckLongHelp = `Read every object in a store, and verify its checksums: the log, its snapshots,
+const storeCheckLongHelp = `Read the objects in a store, and verify their checksums: the log, its snapshots,
 the bookmarks, and the jobs' outputs, uploads and logs. Also check that every
 object needed by a retained job exists and has the right size. Each problem is
 reported on one line, with the object's name. The exit status is 1 if there is a

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"regexp"
 	"runtime/debug"
 	"slices"
@@ -31,25 +32,33 @@ func TestVersion_PrintsCommitAndSQLSupport(t *testing.T) {
 // Operators tell builds apart by their versions, so a commit after a release must not print that release's number. The
 // changelog marks a version as released by naming its commit, which only a later commit can do.
 func TestVersion_IsHigherThanEveryRelease(t *testing.T) {
-	changelog := must.Get(os.ReadFile("../../../CHANGELOG.md"))
-	releases := regexp.MustCompile(`(?m)^## (\S+)\n.*\bcommit ([0-9a-f]{9})\b`).FindAllStringSubmatch(string(changelog), -1)
-	if len(releases) == 0 {
-		t.Fatal("the changelog names the commit of no release")
-	}
 	parse := func(version string) []int {
 		numbers := make([]int, 3)
 		must.Get(fmt.Sscanf(version, "%d.%d.%d", &numbers[0], &numbers[1], &numbers[2]))
 		return numbers
 	}
-	for _, release := range releases {
-		if slices.Compare(parse(Version), parse(release[1])) <= 0 {
-			t.Errorf("Version is %s, which must be higher than the release %s", Version, release[1])
+	var commits []string
+	for i, section := range strings.Split(string(must.Get(os.ReadFile("../../../CHANGELOG.md"))), "\n## ")[1:] {
+		heading, text, _ := strings.Cut(section, "\n")
+		commit := regexp.MustCompile(`^.*\bcommit ([0-9a-f]{9})`).FindStringSubmatch(strings.TrimSpace(text))
+		if i == 0 && commit == nil && (heading == "Unreleased" || heading == Version) {
+			continue
 		}
+		if commit == nil {
+			t.Fatalf("the first line of the changelog's section %s must name the release's commit", heading)
+		}
+		if slices.Compare(parse(Version), parse(heading)) <= 0 {
+			t.Errorf("Version is %s, which must be higher than the release %s", Version, heading)
+		}
+		commits = append(commits, commit[1])
 	}
 
-	latest := releases[0][2]
-	if !bytes.Contains(must.Get(os.ReadFile("../../../Makefile")), []byte("\nFROM = "+latest+"\n")) {
-		t.Errorf("FROM in the Makefile must be %s, which is the latest release in the changelog", latest)
+	if !bytes.Contains(must.Get(os.ReadFile("../../../Makefile")), []byte("\nFROM = "+commits[0]+"\n")) {
+		t.Errorf("FROM in the Makefile must be %s, which is the latest release in the changelog", commits[0])
+	}
+	// The command fails, and prints nothing, if there is no such tag.
+	if later, _ := exec.Command("git", "rev-list", "v"+Version+"..HEAD", "--").Output(); len(later) > 0 {
+		t.Errorf("Version is %s, but an earlier commit has that tag; follow the steps for releases in CONTRIBUTING.md", Version)
 	}
 }
 

@@ -44,8 +44,8 @@ type cluster struct {
 // and so on. Each worker has one slot and all permissions. The processes end with the test.
 func (w *testEnv) newCluster(workers int, flags ...string) *cluster {
 	w.Helper()
-	if !w.isQuick && !longtest.UsesLargeSizes() {
-		w.Skip("SKIPPED: clusters of processes run in make long")
+	if !w.isQuick {
+		longtest.SkipCostly(w)
 	}
 	c := &cluster{testEnv: w, coordinatorFlags: flags, members: map[string]*process{}, canDial: true}
 	ports, err := harness.FreePorts(2) // fixed ports, so that the coordinator can be restarted on them

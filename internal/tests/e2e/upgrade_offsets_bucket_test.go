@@ -22,16 +22,41 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// An incremental job's second run was killed when it had written its commit list, and another job was killed earlier,
-// when its list existed only as the outcome of its claim. A stream's offsets are ahead of its checkpoint.
+func TestRecord_BucketCommits(t *testing.T) {
+	newRecordingEnv(t, "bucket-commits").serveFixtureBucket().recordJobs()
+}
+
+// This fixture adds a job that was killed when its commit list existed only as the outcome of its claim.
 func TestRecord_Bucket(t *testing.T) {
-	w := newRecordingEnv(t, "bucket")
-	b := w.serveFixtureBucket()
+	b := newRecordingEnv(t, "bucket").serveFixtureBucket()
+	b.runUntilWritten(".outcome", bucketPartitionJob(1, "--append"))
+	b.recordJobs()
+}
+
+func TestUpgrade_ResumesJobsThatWriteToBucket(t *testing.T) {
+	needSQL(t)
+	forEachRelease(t, "bucket-commits", func(w *testEnv) { w.serveFixtureBucket().resumeJobs() })
+}
+
+// A job that overwrites another partition must first finish the decided commit.
+func TestUpgrade_FinishesClaimedCommitInBucket(t *testing.T) {
+	needSQL(t)
+	forEachRelease(t, "bucket", func(w *testEnv) {
+		b := w.serveFixtureBucket()
+		b.resumeJobs()
+		w.runOK(bucketPartitionJob(2, "--overwrite-partitions")...)
+		w.wantNumbers("partitioned", b.readNumbers("partitioned/k=*"), numberRange(1, 2))
+	})
+}
+
+// recordJobs kills an incremental job's second run when it has written its commit list, and a stream when its offsets
+// are ahead of its checkpoint. It then saves the bucket's objects.
+func (b *fixtureBucket) recordJobs() {
+	w := b.env
 	w.addNumberFile(1)
 	w.runOK(bucketIncrementalJob...)
 	w.addNumberFile(2)
 	b.runUntilWritten(source.CommitRecordName, bucketIncrementalJob)
-	b.runUntilWritten(".outcome", bucketPartitionJob(1, "--append"))
 	w.remove("in/1.csv", "in/2.csv")
 
 	w.appendToLog("n", "1")
@@ -41,29 +66,23 @@ func TestRecord_Bucket(t *testing.T) {
 	w.write("objects.json", string(must.Get(json.MarshalIndent(b.copyObjects(), "", "\t"))))
 }
 
-// The input of the interrupted run is gone, and a stream that ignored its offsets would write 2 again.
-func TestUpgrade_ResumesJobsThatWriteToBucket(t *testing.T) {
-	needSQL(t)
-	forEachRelease(t, "bucket", func(w *testEnv) {
-		b := w.serveFixtureBucket()
-		var objects map[string][]byte
-		must.OK(w, json.Unmarshal([]byte(w.read("objects.json")), &objects))
-		for key, content := range objects {
-			b.put(key, string(content))
-		}
+// resumeJobs restores the saved objects, and continues the jobs of recordJobs. The input of the interrupted run is
+// gone, and a stream that ignored its offsets would write 2 again.
+func (b *fixtureBucket) resumeJobs() {
+	w := b.env
+	var objects map[string][]byte
+	must.OK(w, json.Unmarshal([]byte(w.read("objects.json")), &objects))
+	for key, content := range objects {
+		b.put(key, string(content))
+	}
 
-		w.addNumberFile(3)
-		w.runOK(bucketIncrementalJob...)
-		w.wantNumbers("appended", b.readNumbers("appended"), numberRange(1, 3))
+	w.addNumberFile(3)
+	w.runOK(bucketIncrementalJob...)
+	w.wantNumbers("appended", b.readNumbers("appended"), numberRange(1, 3))
 
-		// A job that overwrites another partition must first finish the decided commit.
-		w.runOK(bucketPartitionJob(2, "--overwrite-partitions")...)
-		w.wantNumbers("partitioned", b.readNumbers("partitioned/k=*"), numberRange(1, 2))
-
-		w.appendToLog("3")
-		b.streamLog(3, syscall.SIGINT)
-		w.wantNumbers("streamed", b.readNumbers("streamed"), numberRange(1, 3))
-	})
+	w.appendToLog("3")
+	b.streamLog(3, syscall.SIGINT)
+	w.wantNumbers("streamed", b.readNumbers("streamed"), numberRange(1, 3))
 }
 
 var bucketIncrementalJob = bookmarkedRunArgs("--incremental", "--sql", "FROM input", "--output-format", "json", "-o", "s3://lake/appended/", "in")

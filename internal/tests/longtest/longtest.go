@@ -1,6 +1,7 @@
 // Package longtest divides the tests into two tiers. Quick tests always run, and need only Go and a C++ compiler.
 // Long tests take seconds, build programs or start servers, and run only if the environment has LONG_TESTS=1, as in
 // `make long`. That variable also selects the large sizes of quick tests, unless -short is given.
+// With -short, the costly ones among the long tests are skipped too.
 package longtest
 
 import (
@@ -19,8 +20,8 @@ func Skip(t testing.TB) {
 	}
 }
 
-// SkipCostly is like Skip, but also skips the test with -short. It marks a long test that finds too few faults for its
-// time to run on every change.
+// SkipCostly is like Skip, but also skips the test with -short. It marks a long test that is too slow to run on every
+// change, or with the race detector.
 func SkipCostly(t testing.TB) {
 	t.Helper()
 	if !UsesLargeSizes() {

@@ -1,3 +1,0 @@
-package server
-
-import _ "github.com/millrace/millrace/internal/tests/testdrivers" // these tests use SQL or buckets

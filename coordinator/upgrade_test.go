@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"encoding/json"
+	"fmt"
 	"io"
 	"os"
 	"path/filepath"
@@ -152,6 +153,34 @@ func TestUpgrade_LogAndSnapshotHaveSameHistory(t *testing.T) {
 		}
 		if histories[0] != histories[1] {
 			t.Errorf("the log has the history\n%s\nbut the snapshot has\n%s", histories[0], histories[1])
+		}
+	})
+}
+
+// If a stored object is damaged, the positions in its intact appends tell each producer what it must send again.
+func TestUpgrade_StoredAppendsHaveProducersPositions(t *testing.T) {
+	forEachRelease(t, "history", func(t *testing.T, f storedFixture) {
+		_, s, err := replayLog(t.Context(), f.loadLog(t, "uncompacted"))
+		must.OK(t, err)
+		w := newTestCoordinator(t, &fakeNetwork{}, durableConfig(store.NewMemory(), firstAddress))
+		defer w.close()
+		buffer := w.c.newFrameBuffer(w.ctx)
+		defer buffer.release()
+
+		var got, want []string
+		for _, job := range s.Jobs {
+			for _, r := range job.StreamInput.ProducerRanges {
+				want = append(want, fmt.Sprintln(r.Producer, r.From, r.To))
+			}
+			for _, entry := range job.StreamInput.Entries.List {
+				must.OK(t, w.c.forEachAppend(w.ctx, entry, &buffer, func(a storedAppend) error {
+					got = append(got, fmt.Sprintln(a.info.GetProducer(), a.info.GetFromPosition(), a.info.GetToPosition()))
+					return nil
+				}))
+			}
+		}
+		if len(want) == 0 || !slices.Equal(got, want) {
+			t.Errorf("the appends have the positions %q, but the log has %q", got, want)
 		}
 	})
 }

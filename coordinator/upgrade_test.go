@@ -151,6 +151,9 @@ func TestUpgrade_LogAndSnapshotHaveSameHistory(t *testing.T) {
 			}
 			histories = append(histories, string(must.Get(json.Marshal(history))))
 		}
+		if !strings.Contains(histories[0], "cannot process 2") {
+			t.Errorf("the history lacks the error of a failed batch: %s", histories[0])
+		}
 		if histories[0] != histories[1] {
 			t.Errorf("the log has the history\n%s\nbut the snapshot has\n%s", histories[0], histories[1])
 		}

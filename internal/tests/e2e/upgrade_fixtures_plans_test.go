@@ -211,7 +211,7 @@ func parquetWithDay(day int32, key, value string) string {
 	var text strings.Builder
 	writer := file.NewParquetWriter(&text, must.Get(schema.NewGroupNode("schema", parquet.Repetitions.Required, schema.FieldList{column}, -1)))
 	must.Do(writer.AppendKeyValueMetadata(key, value))
-	chunk := must.Get(writer.AppendRowGroup().NextColumn())
+	chunk := must.Get(must.Get(writer.AppendRowGroupChecked()).NextColumn())
 	must.Get(chunk.(*file.Int32ColumnChunkWriter).WriteBatch([]int32{day}, nil, nil))
 	must.Do(writer.Close())
 	return text.String()

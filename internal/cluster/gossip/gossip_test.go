@@ -123,8 +123,8 @@ func newTestLogger(t *testing.T, buffer *logBuffer) *slog.Logger {
 	if buffer != nil {
 		return slog.New(slog.NewTextHandler(buffer, nil))
 	}
-	if testing.Verbose() {
-		return slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelDebug})).With("test", t.Name())
+	if testing.Verbose() { // t.Output would panic, because memberlist logs an unanswered probe after its shutdown
+		return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug})).With("test", t.Name())
 	}
 	return slog.New(slog.DiscardHandler)
 }
